@@ -97,11 +97,12 @@ impl Agent {
                 self.absent_node(&present.voters, voters).or(self.absent_copy(&present.copies, copies))
             }
             (Change::Create { voters }, _) => self.absent_node(voters, voters),
-            (Change::Merge { upper, .. }, _) => {
-                // The upper group has to move to all voters of the lower one.
-                let present = reports.get(upper).map_or(&operation.before, |(_, report)| &report.record);
-                let absent = self.absent_node(&present.voters, &operation.before.voters);
-                absent.or(self.absent_copy(&present.copies, &operation.before.copies))
+            (Change::Merge { group, upper }, _) => {
+                // The upper group has to move to all voters of the lower one, which may have moved since.
+                let [lower, upper] = [group, upper]
+                    .map(|id| reports.get(id).map_or(&operation.before, |(_, report)| &report.record));
+                self.absent_node(&upper.voters, &lower.voters)
+                    .or(self.absent_copy(&upper.copies, &lower.copies))
             }
             _ => None,
         };

@@ -450,7 +450,7 @@ pub(crate) fn carries(address: Address, creation_id: u32) -> bool {
 }
 
 /// The state of a group before it had a slot.
-pub(crate) fn blank(id: GroupId) -> GroupSummary {
+fn blank(id: GroupId) -> GroupSummary {
     let [commit, applied, last, durable] = [LogIndex(0); 4];
     GroupSummary {
         id,

@@ -13,7 +13,7 @@ use logdrive_shard::{Moment, NodeId, Random};
 
 use super::jobs::stop_store;
 use super::services::start_service;
-use super::show::{show_applied, show_disk, show_refoundings_at_start};
+use super::show::{show_applied, show_disk};
 use super::state::World;
 use crate::check::{CheckResult, Violation};
 use crate::clock::{MILLISECOND, NEVER, NodeClock, SECOND};
@@ -352,7 +352,6 @@ fn run_core(world: &mut World, opened: OpenedCore) -> CheckResult {
     let events = take_events(&world.setup, &mut world.cluster, at);
     note_stages(&world.setup, &mut world.cluster, &mut world.reached, at, &[], &events);
     note_splits_at_start(&mut world.cluster, at);
-    show_refoundings_at_start(world, at)?;
     note_cuts(&mut world.cluster, &mut world.reached)?;
     show_disk(world, at)?;
     for applied in &replayed {

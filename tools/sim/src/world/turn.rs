@@ -8,7 +8,7 @@ use super::frames::send_frames;
 use super::jobs::advance_jobs;
 use super::local_calls::{show_batches, show_events};
 use super::requests::race_with_intents;
-use super::show::{show_applied, show_disk, show_refoundings};
+use super::show::{show_applied, show_disk};
 use super::state::World;
 use super::stop::{log_failed, maybe_crash_at, maybe_crash_in_snapshot, maybe_die};
 use crate::check::{CheckResult, Violation};
@@ -16,7 +16,7 @@ use crate::clock::{MICROSECOND, Nanos};
 use crate::cluster::coverage::{count_turn_paths, take_leaders};
 use crate::cluster::leases::check_leases;
 use crate::cluster::node::CoreAt;
-use crate::cluster::stages::{note_cuts, note_stages, take_events};
+use crate::cluster::stages::{note_cuts, note_refoundings, note_stages, take_events};
 use crate::cluster::state::Cluster;
 use crate::cluster::stores::take_jobs;
 use crate::cluster::tracing::trace_changes;
@@ -93,7 +93,10 @@ fn show_turn(world: &mut World, at: CoreAt) -> CheckResult {
     };
     let has_new_slots = world.cluster.update_slots(&world.setup, at);
     let changed = world.cluster.find_changes(at, has_new_slots, world.fatal.has_struck());
-    show_refoundings(world, at, &changed)?;
+    for slot in note_refoundings(&mut world.cluster, at, &changed) {
+        let verdict = world.notify(|observer, world| observer.refounded(world, at, &slot));
+        verdict.map_err(|broken| broken.in_group(slot.now.id).on_node(world.node_id(at)))?;
+    }
     note_cuts(&mut world.cluster, &mut world.reached)?;
     let events = take_events(&world.setup, &mut world.cluster, at);
     note_stages(&world.setup, &mut world.cluster, &mut world.reached, at, &changed, &events);
