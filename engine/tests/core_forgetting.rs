@@ -155,9 +155,9 @@ fn backups_go_on_after_a_recovery_beside_a_forgotten_neighbour() {
     cluster.must_operate(10, split(11, 5));
     cluster.must_operate(11, Remove);
     await_forgetting(&mut cluster, 11);
-    (2..=3).for_each(|node| cluster.kill(node));
+    cluster.kill(3);
     cluster.run_for(ms(3_000));
-    let options = RecoverOptions::new(&[NodeId(2), NodeId(3)]);
+    let options = RecoverOptions::new(&[NodeId(3)]);
     let plan = plan_recovery(&mut cluster.transport(), &options).unwrap();
     recover(&mut cluster.transport(), &options, &plan).unwrap();
     let (dir, options) = (tempfile::tempdir().unwrap(), BackupOptions::default());

@@ -11,7 +11,7 @@ use logdrive::maintenance::{
 use logdrive::node::{LEVEL_MAX, LEVEL_WITH_LIMITS};
 use logdrive::wire::maintenance::recovery::{Aside, Detailed, Forgive, SetAside, SurveyDetails};
 use logdrive::wire::maintenance::{Question, decode, encode};
-use logdrive_shard::{GroupId, Moment, NodeId};
+use logdrive_shard::{GroupId, Intent, Moment, NodeId};
 use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
 use logdrive_testkit::simulated::{Cluster, Setup, Simulated, ms};
 
@@ -333,20 +333,24 @@ fn recovery_stops_waiting_for_a_load_that_never_ends() {
 #[test]
 fn child_that_has_lost_its_snapshot_continues_from_the_split_that_ends_its_parents_log() {
     let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, ..dynamic(3) });
-    cluster.begin(1, 10, split(11, 5));
+    let leader = cluster.leading(10).unwrap();
+    cluster.begin(leader, 10, split(11, 5));
     let is_ahead = |cluster: &mut Cluster, node| {
-        let last = |group| cluster.replica_status(node, group).map(|it| it.raft.durable);
-        cluster.intent(node, 10).is_some() && last(11) > last(10)
+        let Some(Intent::Split { reserved_at, .. }) = cluster.intent(node, 10) else { return false };
+        cluster.replica_status(node, 11).is_some_and(|child| child.raft.durable > reserved_at.next())
     };
-    cluster.run_until(ms(1_000), |cluster| is_ahead(cluster, 1));
+    cluster.run_until(ms(1_000), |cluster| (1..=3).any(|node| is_ahead(cluster, node)));
+    let (ahead, mut lost): (Vec<_>, Vec<_>) = (1..=3).partition(|node| is_ahead(&mut cluster, *node));
+    lost.extend(&ahead[1..]);
     (1..=3).for_each(|node| cluster.kill(node));
-    let files = cluster.node(1).snapshots.list();
-    assert!(files.iter().all(|file| cluster.node(1).snapshots.remove(&file.0)) && !files.is_empty());
-    cluster.start(1);
+    let disk = cluster.node(ahead[0]).snapshots.clone();
+    assert!(disk.list().iter().filter(|file| disk.remove(&file.0)).count() > 0);
+    cluster.start(ahead[0]);
     cluster.run_for(ms(3_000));
-    let mut options = options(&[2, 3]);
+    let mut options = options(&lost);
     options.discard_lost_groups = true;
     let done = run(&mut cluster, &options);
+    assert!(done.saved_entries.iter().map(|it| it.group.0).eq([11]), "{done:?}");
     assert_eq!((outcome(&done), done.without_survivor), ((vec![1, 10, 11], vec![]), vec![]));
     assert_eq!((cluster.count(10, 1), cluster.count(11, 9)), (Ok(1), Ok(1)));
 }
@@ -361,7 +365,7 @@ fn child_that_cannot_be_stored_hinders_its_parent_and_is_not_given_up() {
     let mut options = options(&[1, 2]);
     options.discard_lost_groups = true;
     let done = run(&mut cluster, &options);
-    assert!(done.hindered.iter().any(|it| it.group == GroupId(10) && it.only_waits), "{done:?}");
+    assert_eq!((outcome(&done).1, &done.without_survivor), (vec![1, 10, 11], &vec![]));
     cluster.node(3).snapshots.set_capacity(256 << 20);
     assert_eq!(run(&mut cluster, &options).without_survivor, []);
     assert_eq!((cluster.count(10, 1), cluster.count(11, 9)), (Ok(1), Ok(1)));

@@ -153,8 +153,9 @@ pub(super) fn decide<'a>(
         let chosen = choose(key.0, survivors);
         // A leader still has its majority, so force would not help. A log without room cannot be fenced.
         let mut troubled = survivors.iter().filter(|survivor| survivor.report.problem.is_some());
-        let best =
-            troubled.find(|survivor| survivor.report.leads || survivor.details.is_unwritten).or(chosen);
+        let best = troubled.clone().find(|it| it.report.leads || it.details.is_unwritten).or(chosen);
+        // An empty replica may have its state at hand, and no room for it.
+        let best = best.or_else(|| troubled.find(|it| it.is_busy() && !options.give_up.contains(&key.0)));
         if let Some((best, why)) = best.and_then(|best| Some((best, best.report.problem.clone()?))) {
             let (node, only_waits) = (best.node(), best.details.only_waits);
             decision.plan.hindered.push(HinderedGroup { group: key.0, node, why, only_waits });

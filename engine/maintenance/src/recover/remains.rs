@@ -35,7 +35,7 @@ pub(super) fn check_dir(
     let emptied =
         plan.without_survivor.iter().filter(|it| options.discard_lost_groups || options.give_up.contains(it));
     for (group, kept) in
-        plan.groups.iter().map(|it| (it.group, it.last)).chain(emptied.map(|it| (*it, LogIndex(0))))
+        plan.groups.iter().map(|it| (it.group, it.own_last())).chain(emptied.map(|it| (*it, LogIndex(0))))
     {
         for survivor in census.replicas_of(group).filter(is_cut) {
             let mut source = Source { transport, place: survivor.place, group, from: kept.next().0 };
@@ -59,6 +59,8 @@ pub(super) fn save(
     let continued =
         decision.choices.iter().chain(&decision.ending).map(|it| (it.key, it.chosen.last().index));
     let emptied = decision.discards.iter().copied().chain(census.given_up().map(|(key, _)| key));
+    let seeded = decision.plan.groups.iter().filter(|it| it.from_parent.is_some());
+    let emptied = emptied.chain(seeded.flat_map(|it| census.with_id(it.group)).map(|(key, _)| key));
     let emptied = emptied.filter(|key| !decision.continues(key)).map(|key| (key, LogIndex(0)));
     for (key, kept) in continued.chain(emptied) {
         for survivor in census.groups[key].iter().filter(is_cut) {

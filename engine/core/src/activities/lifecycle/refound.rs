@@ -11,7 +11,7 @@ use crate::base::replica::LocalReplica;
 use crate::base::slot::SlotFlags;
 use crate::consensus::discard::discard_unborn;
 use crate::consensus::hosting::hosted_slot;
-use crate::consensus::identity::{awaited_children, is_outdated};
+use crate::consensus::identity::{awaited_children, child_of, is_outdated};
 use crate::consensus::numbers::on_removal_reported;
 use crate::consensus::step::end_step;
 use crate::ids::Slot;
@@ -92,10 +92,20 @@ impl LifecycleHandler<'_> {
     /// The plan has a child continue from its split if the parent's log ends there. So one that has lost its state in memory gives up its
     /// later entries; a store would apply them. Returns false if that has to wait.
     fn make_way_for_seed(&mut self, parent: u32) -> bool {
-        let split = self.rafts[parent as usize].membership().intent().and_then(Intent::split);
-        let child = split.and_then(|split| hosted_slot(&self.parts.groups, split.0));
-        !self.backend.restarts_from_snapshots()
-            || child.is_none_or(|child| give_up_untouched_log(self.parts, self.rafts, child))
+        let (groups, raft) = (&self.parts.groups, &self.rafts[parent as usize]);
+        let (index, last) = (raft.membership_index(), raft.membership());
+        let yields_seed = self.backend.restarts_from_snapshots()
+            && matches!(last.intent(), Some(Intent::Split { .. }))
+            && (groups[parent].applied < index
+                || self.parts.dynamic.seeds.contains_key(&(groups.id(parent), index)));
+        let child =
+            child_of(groups, parent, index, last).filter(|_| yields_seed).and_then(|(child, origin)| {
+                hosted_slot(groups, child).filter(|slot| {
+                    groups.table().origin(*slot) == Some(&origin)
+                        && self.rafts[*slot as usize].last_index() == LogIndex(0)
+                })
+            });
+        child.is_none_or(|child| give_up_untouched_log(self.parts, self.rafts, child))
     }
 
     pub(crate) fn discard(&mut self, Discard { groups }: Discard) {
@@ -197,7 +207,7 @@ fn report_slot(parts: &Parts, rafts: &Rafts, sessions: &Sessions, slot: u32) -> 
         is_durable: raft.durable() == raft.last_index()
             && !parts.groups[slot].flags.has(SlotFlags::UNWRITTEN)
             && parts.dynamic.vacant.get(&slot).is_none_or(|(_, ticket)| *ticket <= parts.log.wal().durable()),
-        is_loading: parts.problems.is_restoring(slot),
+        is_loading: parts.problems.is_restoring(slot) || unstored_seed(parts, slot).is_some(),
         problem: problem(parts, rafts, slot),
         absorbed: absorbed.iter().map(|(index, group)| (group.0, index.0)).collect(),
         ..report_replica(parts.groups.id(slot), parts.groups.table().origin(slot), parts.groups.replica(slot))
@@ -220,14 +230,20 @@ pub(super) fn problem(parts: &Parts, rafts: &Rafts, slot: u32) -> Option<String>
             "the node's log is full; free disk space, or restart it with a larger `[log] budget_bytes`"
                 .into(),
         ),
-        None if raft.is_being_refounded() && parts.problems.has_hung_disk() => Some("its disk hangs".into()),
         None if raft.is_being_refounded() => {
             // Its snapshot waits for theirs.
             let children = awaited_children(parts, slot).filter_map(|child| parts.groups.slot_of(child));
             children.chain([slot]).find_map(|slot| parts.problems.snapshot_failure(slot)).map(Into::into)
         }
-        None => None,
+        None => unstored_seed(parts, slot).map(Into::into),
     }
+}
+
+/// Why an empty child cannot store the state that its parent has for it.
+fn unstored_seed(parts: &Parts, slot: u32) -> Option<&str> {
+    let why = parts.problems.snapshot_failure(slot)?;
+    let parent = parts.groups.slot_of(parts.groups.table().origin(slot)?.parent?.group)?;
+    awaited_children(parts, parent).any(|child| child == parts.groups.id(slot)).then_some(why)
 }
 
 /// The replica that a position is for, and the position as a floor.
