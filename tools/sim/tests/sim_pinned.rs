@@ -211,7 +211,7 @@ fn seeds_with_merges_reach_their_cases() {
             "--seed 95003171 --profile swarm --ticks 3000 --dynamic-groups --merges --recover --long-tasks --comparisons --levels 5,6,7",
             &["groups recovered", "groups without a survivor"],
         ),
-        // A node crashes in the turn that commits a refounding.
+        // A group starts again as empty on a node that restarts, and still has the log of its retired replica.
         (
             "--seed 95004868 --profile scale --ticks 3000 --dynamic-groups --machine kv --merges --recover --forgetting --levels 8",
             &["recoveries interrupted"],
@@ -262,6 +262,11 @@ fn catalog_goes_on_after_a_recovery() {
         (
             "--seed 95004552 --profile default --ticks 3000 --dynamic-groups --on-disk --merges --auto-timing --recover --regions --catalog --forgetting --levels 8",
             &["splits called off by a recovery"],
+        ),
+        // The lower group of a merge has moved to a node that is then lost.
+        (
+            "--seed 95006793 --profile membership --ticks 3000 --dynamic-groups --machine kv --merges --recover --comparisons --core-moves --catalog --levels 8",
+            &["catalog: lost keys served again"],
         ),
         // A sole voter changes its core while the operator asks for its slots.
         (

@@ -143,12 +143,14 @@ pub(super) fn is_held(world: &World, group: GroupId) -> bool {
     replicas.any(|(core, slot)| core.group_status(slot).raft.last > LogIndex(0))
 }
 
-/// The same without the replicas that damage has stopped, which may have lost the snapshot before their log.
+/// The same without the replicas of which damage may have left nothing: one that has stopped, or cannot read its first entries.
 fn has_usable_replica(world: &World, group: GroupId) -> bool {
     (0..world.nodes()).any(|node| {
         world.replica(node, group).is_some_and(|(core, slot)| {
-            core.group_status(slot).raft.last > LogIndex(0)
-                && !(world.disk_lied(node) && core.apply_failure(slot).is_some())
+            let status = core.group_status(slot);
+            let is_unreadable = status.applied == LogIndex(0) && status.unreadable.is_some();
+            status.raft.last > LogIndex(0)
+                && !(world.disk_lied(node) && (is_unreadable || core.apply_failure(slot).is_some()))
         })
     })
 }

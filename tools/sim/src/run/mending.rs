@@ -28,7 +28,12 @@ use crate::world::stop::stop_node;
 
 /// Ends a run without rows. Its services have paused, because the checks of its recovery follow each group.
 pub(super) fn catalog_goes_on(world: &mut World, done: &RecoveryPlan, random: &mut Random) -> CheckResult {
-    if !world.setup.shape.has_catalog {
+    // Such a node must be replaced before a move to it can end.
+    let is_in_doubt = |node| {
+        !world.has_lost_data(node)
+            && world.cluster.directory.ids().any(|id| world.waits_for_lost_voter(node, id))
+    };
+    if !world.setup.shape.has_catalog || (0..world.nodes()).any(is_in_doubt) {
         return Ok(());
     }
     world.cluster.disaster.keeps_catalog = true;
