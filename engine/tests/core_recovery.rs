@@ -349,26 +349,37 @@ fn child_that_has_lost_its_snapshot_continues_from_the_split_that_ends_its_paren
     cluster.run_for(ms(3_000));
     let mut options = options(&lost);
     options.discard_lost_groups = true;
+    let dir = tempfile::tempdir().unwrap();
+    options.entries_dir = Some(dir.path().into());
     let done = run(&mut cluster, &options);
-    assert!(done.saved_entries.iter().map(|it| it.group.0).eq([11]), "{done:?}");
+    assert!(done.saved_entries.iter().map(|it| (it.group.0, it.file.is_some())).eq([(11, true)]), "{done:?}");
     assert_eq!((outcome(&done), done.without_survivor), ((vec![1, 10, 11], vec![]), vec![]));
     assert_eq!((cluster.count(10, 1), cluster.count(11, 9)), (Ok(1), Ok(1)));
 }
 
 #[test]
-fn child_that_cannot_be_stored_hinders_its_parent_and_is_not_given_up() {
-    let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, ..dynamic(3) });
-    cluster.node(3).snapshots.set_capacity(0);
-    cluster.must_operate(10, split(11, 5));
-    cluster.run_for(ms(10));
-    lose(&mut cluster, &[1, 2]);
-    let mut options = options(&[1, 2]);
-    options.discard_lost_groups = true;
-    let done = run(&mut cluster, &options);
-    assert_eq!((outcome(&done).1, &done.without_survivor), (vec![1, 10, 11], &vec![]));
-    cluster.node(3).snapshots.set_capacity(256 << 20);
-    assert_eq!(run(&mut cluster, &options).without_survivor, []);
-    assert_eq!((cluster.count(10, 1), cluster.count(11, 9)), (Ok(1), Ok(1)));
+fn child_that_cannot_be_stored_hinders_its_parent_unless_it_is_given_up() {
+    for gives_up in [false, true] {
+        let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, ..dynamic(3) });
+        cluster.node(3).snapshots.set_capacity(0);
+        cluster.must_operate(10, split(11, 5));
+        cluster.run_for(ms(10));
+        lose(&mut cluster, &[1, 2]);
+        let mut options = options(&[1, 2]);
+        options.discard_lost_groups = true;
+        let done = run(&mut cluster, &options);
+        assert_eq!((outcome(&done).1, done.without_survivor), (vec![1, 10, 11], vec![]));
+        if gives_up {
+            options.give_up = vec![GroupId(11)];
+            assert_eq!(run(&mut cluster, &options).without_survivor, [GroupId(11)]);
+        }
+        cluster.node(3).snapshots.set_capacity(256 << 20);
+        // Snapshots pause for longer after each failure.
+        cluster.run_for(ms(60_000));
+        assert_eq!(run(&mut cluster, &options).hindered, []);
+        assert_eq!((cluster.count(10, 1), cluster.hosts(11).is_empty()), (Ok(1), gives_up));
+        assert!(gives_up || cluster.count(11, 9) == Ok(1));
+    }
 }
 
 #[test]

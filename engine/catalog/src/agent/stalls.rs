@@ -123,7 +123,9 @@ impl Agent {
             obstacle = obstacle.or_else(|| self.bulletin(*leader)?.obstacles.get(&operation.id));
         }
         // A long merge must not hold up the repair of its groups.
-        let is_whole = self.absent_node(&[], &operation.before.voters).is_none();
+        let present = operation.change.group().and_then(|group| reports.get(&group));
+        let is_whole =
+            self.absent_node(&[], &present.map_or(&operation.before, |it| &it.1.record).voters).is_none();
         let patience = match obstacle?.as_str() {
             CATCHING_UP if is_whole => CATCHING_UP_MAX,
             CATCHING_UP => STALL_MAX,

@@ -402,7 +402,9 @@ fn decide_stateless<'a>(
     let parent = parent_of(key);
     let is_hindered =
         |parent: Parent| decision.plan.hindered.iter().any(|hindered| hindered.group == parent.group);
-    if (!has_replica && !has_left) || parent.is_some_and(is_hindered) {
+    // The parent may be waiting for this very child.
+    let waits = parent.is_some_and(is_hindered) && !options.give_up.contains(&key.0);
+    if (!has_replica && !has_left) || waits {
         return;
     }
     let splits = |survivor: &Survivor| survivor.splits(key.0);

@@ -59,8 +59,11 @@ pub(super) fn save(
     let continued =
         decision.choices.iter().chain(&decision.ending).map(|it| (it.key, it.chosen.last().index));
     let emptied = decision.discards.iter().copied().chain(census.given_up().map(|(key, _)| key));
-    let seeded = decision.plan.groups.iter().filter(|it| it.from_parent.is_some());
-    let emptied = emptied.chain(seeded.flat_map(|it| census.with_id(it.group)).map(|(key, _)| key));
+    // A child without a state gives up its log for the split that ends its parent's.
+    let children = decision.choices.iter().filter_map(|it| Some(it.chosen.membership.intent()?.split()?.0));
+    let seeded =
+        children.flat_map(|child| census.with_id(child)).filter(|it| !it.1.iter().any(Survivor::has_state));
+    let emptied = emptied.chain(seeded.map(|(key, _)| key));
     let emptied = emptied.filter(|key| !decision.continues(key)).map(|key| (key, LogIndex(0)));
     for (key, kept) in continued.chain(emptied) {
         for survivor in census.groups[key].iter().filter(is_cut) {

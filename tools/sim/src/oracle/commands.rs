@@ -293,9 +293,7 @@ impl Observer for Commands {
         {
             known.floor = known.floor.min(count as u64);
         }
-        // A start also replays the log of an earlier replica, before it finds that one retired.
-        let is_own = |it: &&Applied| it.index < now.last && core.term_at(slot, it.index) != Some(now.term);
-        tail.iter().filter(is_own).try_for_each(|applied| self.fits(world, at, applied))
+        tail.iter().try_for_each(|applied| self.fits(world, at, applied))
     }
 
     fn asked(&mut self, world: &World, attempt: u64) -> CheckResult {

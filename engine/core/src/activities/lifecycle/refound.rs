@@ -207,7 +207,7 @@ fn report_slot(parts: &Parts, rafts: &Rafts, sessions: &Sessions, slot: u32) -> 
         is_durable: raft.durable() == raft.last_index()
             && !parts.groups[slot].flags.has(SlotFlags::UNWRITTEN)
             && parts.dynamic.vacant.get(&slot).is_none_or(|(_, ticket)| *ticket <= parts.log.wal().durable()),
-        is_loading: parts.problems.is_restoring(slot) || unstored_seed(parts, slot).is_some(),
+        is_loading: parts.problems.is_restoring(slot) || awaits_seed(parts, slot),
         problem: problem(parts, rafts, slot),
         absorbed: absorbed.iter().map(|(index, group)| (group.0, index.0)).collect(),
         ..report_replica(parts.groups.id(slot), parts.groups.table().origin(slot), parts.groups.replica(slot))
@@ -235,15 +235,14 @@ pub(super) fn problem(parts: &Parts, rafts: &Rafts, slot: u32) -> Option<String>
             let children = awaited_children(parts, slot).filter_map(|child| parts.groups.slot_of(child));
             children.chain([slot]).find_map(|slot| parts.problems.snapshot_failure(slot)).map(Into::into)
         }
-        None => unstored_seed(parts, slot).map(Into::into),
+        None => parts.problems.snapshot_failure(slot).filter(|_| awaits_seed(parts, slot)).map(Into::into),
     }
 }
 
-/// Why an empty child cannot store the state that its parent has for it.
-fn unstored_seed(parts: &Parts, slot: u32) -> Option<&str> {
-    let why = parts.problems.snapshot_failure(slot)?;
-    let parent = parts.groups.slot_of(parts.groups.table().origin(slot)?.parent?.group)?;
-    awaited_children(parts, parent).any(|child| child == parts.groups.id(slot)).then_some(why)
+/// Whether an empty child has yet to store the state that its parent has for it.
+fn awaits_seed(parts: &Parts, slot: u32) -> bool {
+    let parent = parts.groups.table().origin(slot).and_then(|it| parts.groups.slot_of(it.parent?.group));
+    parent.is_some_and(|parent| awaited_children(parts, parent).any(|child| child == parts.groups.id(slot)))
 }
 
 /// The replica that a position is for, and the position as a floor.
