@@ -216,6 +216,11 @@ fn seeds_with_merges_reach_their_cases() {
             "--seed 95004868 --profile scale --ticks 3000 --dynamic-groups --machine kv --merges --recover --forgetting --levels 8",
             &["recoveries interrupted"],
         ),
+        // The same after that group's first commit.
+        (
+            "--seed 95008983 --profile membership --ticks 3000 --recover --levels 8",
+            &["recoveries interrupted"],
+        ),
         // The only survivor has lost the snapshot that it was loading.
         (
             "--seed 95004887 --profile swarm --ticks 3000 --dynamic-groups --on-disk --auto-timing --recover --forgetting --levels 8",

@@ -84,6 +84,14 @@ fn awaits_choice(world: &World, at: CoreAt, group: GroupId) -> bool {
     })
 }
 
+/// Whether the log of a chosen survivor lacks a command, so that a start has replayed it before it found that replica retired.
+fn is_of_retired_replica(world: &World, at: CoreAt, applied: &Applied) -> bool {
+    world.replica(world.node_of(at), applied.group).is_some_and(|(core, slot)| {
+        let (last, term) = (core.group_status(slot).raft.last, core.term_at(slot, applied.index));
+        term.is_none() || term == core.term_at(slot, last)
+    })
+}
+
 impl Sequence {
     /// A survivor may have its own entry for a merge that the lost history had at another index. The digests show whether it does.
     fn maybe_add_merge(&mut self, world: &World, group: GroupId, count: u64) {
@@ -120,7 +128,7 @@ impl Commands {
         }
         let refounding = world.cluster.disaster.refoundings.get(&group);
         let forced = refounding.filter(|refounding| sequence.kept < index && index < refounding.restart);
-        if forced.is_some_and(|forced| forced.at != core) {
+        if forced.is_some_and(|forced| forced.at != core || is_of_retired_replica(world, core, applied)) {
             // The rest of the old history, which the new one's snapshot will replace.
             return Ok(());
         }
