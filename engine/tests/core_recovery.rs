@@ -358,6 +358,29 @@ fn child_that_has_lost_its_snapshot_continues_from_the_split_that_ends_its_paren
 }
 
 #[test]
+fn child_with_a_damaged_snapshot_stays_down_until_the_file_is_restored() {
+    let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, ..dynamic(3) });
+    cluster.must_operate(10, split(11, 5));
+    cluster.put(11, 9);
+    cluster.run_for(ms(1_000));
+    (1..=3).for_each(|node| cluster.kill(node));
+    let (disk, files) = (cluster.node(1).snapshots.clone(), cluster.node(1).snapshots.list());
+    let flip = || assert!(files.iter().filter(|file| disk.flip(&file.0, 30, 1)).count() > 0);
+    flip();
+    cluster.start(1);
+    cluster.run_for(ms(3_000));
+    let done = run(&mut cluster, &options(&[2, 3]));
+    assert_eq!((outcome(&done), done.without_survivor), ((vec![1, 10], vec![]), vec![GroupId(11)]));
+
+    cluster.kill(1);
+    flip();
+    cluster.start(1);
+    cluster.run_for(ms(3_000));
+    assert_eq!(outcome(&run(&mut cluster, &options(&[2, 3]))), (vec![11], vec![]));
+    assert_eq!((cluster.count(10, 1), cluster.count(11, 9)), (Ok(1), Ok(2)));
+}
+
+#[test]
 fn child_that_cannot_be_stored_hinders_its_parent_unless_it_is_given_up() {
     for gives_up in [false, true] {
         let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, ..dynamic(3) });
