@@ -2,7 +2,6 @@
 
 use logdrive_shard::{Group, GroupId, Intent, LogIndex, Membership, RESTORED_SPLIT, Term};
 
-use super::schedule::has_outgrown_seed;
 use crate::api::StateMachine;
 use crate::base::erased_machine::ErasedMachine;
 use crate::base::replica::{CommittedMembership, LocalReplica};
@@ -12,7 +11,6 @@ use crate::owners::dynamic::Dynamic;
 use crate::owners::groups::Groups;
 use crate::owners::log::record::{decode_origin, decode_state};
 use crate::owners::machine::split::SEED_TERM;
-use crate::owners::machine::split::Seed;
 use crate::parts::Parts;
 use crate::wire::groups::{GroupOrigin, IdStatus, Parent, Stage};
 
@@ -127,7 +125,7 @@ pub(crate) fn is_child_at_risk(
 ) -> bool {
     if rafts[slot as usize].is_being_refounded() {
         // The child cannot commit before it is recovered itself, for which it needs its seed.
-        return awaited_children(parts, slot).next().is_some();
+        return parts.dynamic.seeds.keys().any(|(parent, _)| *parent == parts.groups.id(slot));
     }
     let split = child_of(&parts.groups, slot, index, applied)
         .filter(|_| matches!(applied.intent(), Some(Intent::Split { .. })));
@@ -137,19 +135,6 @@ pub(crate) fn is_child_at_risk(
         status => status == Some(IdStatus::Ended),
     };
     split.is_some_and(|(child, origin)| !is_safe(child, origin)) && !mutant::SNAPSHOT_DURING_SPLIT.on()
-}
-
-/// The children that are yet to get their state from this group's seeds. One that has lost a later state never takes its seed.
-pub(crate) fn awaited_children(parts: &Parts, slot: u32) -> impl Iterator<Item = GroupId> {
-    let parent = parts.groups.id(slot);
-    let seeds = parts.dynamic.seeds.range((parent, LogIndex(0))..=(parent, LogIndex(u64::MAX)));
-    let is_wanted = |seed: &&Seed| {
-        parts
-            .groups
-            .slot_of(seed.child)
-            .is_none_or(|child| !has_outgrown_seed(&parts.dynamic, child, seed.index))
-    };
-    seeds.map(|(_, seed)| seed).filter(is_wanted).map(|seed| seed.child)
 }
 
 /// Whether this core is the one to bind an id that it has no record of.

@@ -35,7 +35,7 @@ pub(super) fn check_dir(
     let emptied =
         plan.without_survivor.iter().filter(|it| options.discard_lost_groups || options.give_up.contains(it));
     for (group, kept) in
-        plan.groups.iter().map(|it| (it.group, it.own_last())).chain(emptied.map(|it| (*it, LogIndex(0))))
+        plan.groups.iter().map(|it| (it.group, it.last)).chain(emptied.map(|it| (*it, LogIndex(0))))
     {
         for survivor in census.replicas_of(group).filter(is_cut) {
             let mut source = Source { transport, place: survivor.place, group, from: kept.next().0 };
@@ -59,11 +59,6 @@ pub(super) fn save(
     let continued =
         decision.choices.iter().chain(&decision.ending).map(|it| (it.key, it.chosen.last().index));
     let emptied = decision.discards.iter().copied().chain(census.given_up().map(|(key, _)| key));
-    // A child without a state gives up its log for the split that ends its parent's.
-    let children = decision.choices.iter().filter_map(|it| Some(it.chosen.membership.intent()?.split()?.0));
-    let seeded =
-        children.flat_map(|child| census.with_id(child)).filter(|it| !it.1.iter().any(Survivor::has_state));
-    let emptied = emptied.chain(seeded.map(|(key, _)| key));
     let emptied = emptied.filter(|key| !decision.continues(key)).map(|key| (key, LogIndex(0)));
     for (key, kept) in continued.chain(emptied) {
         for survivor in census.groups[key].iter().filter(is_cut) {

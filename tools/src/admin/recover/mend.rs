@@ -47,7 +47,7 @@ pub(super) fn mend_catalog(
     let done = outcome.done;
     let is_rebuilt = done.catalog == CatalogFate::Rebuilt;
     if done.hindered.iter().any(|hindered| CATALOG_GROUPS.contains(&hindered.group)) {
-        let what = "the other groups are recovered, but the catalog's best copy is unusable";
+        let what = "the recovery is not complete, because the catalog's best copy is unusable";
         return Err(Failure::with_help(Exit::Unhealthy, what, done.hindered_text()));
     }
     // The catalog of key ranges is replaced already, and knows its losses, unless a range is hindered. Then it only learns of the lost nodes.

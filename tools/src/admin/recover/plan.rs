@@ -178,6 +178,7 @@ impl Plan {
         let catalog = match living.range(CATALOG_GROUPS).next_back() {
             Some((_, None)) => CatalogFate::Untouched,
             Some(_) => CatalogFate::Recovered,
+            None if plan.hindered.iter().any(|it| !is_data(&it.group.0)) => CatalogFate::Recovered,
             None => CatalogFate::Rebuilt,
         };
         let kept =
