@@ -331,53 +331,30 @@ fn recovery_stops_waiting_for_a_load_that_never_ends() {
 }
 
 #[test]
-fn child_that_has_lost_its_snapshot_continues_from_the_split_that_ends_its_parents_log() {
-    let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, ..dynamic(3) });
-    let leader = cluster.leading(10).unwrap();
-    cluster.begin(leader, 10, split(11, 5));
-    let is_ahead = |cluster: &mut Cluster, node| {
-        let Some(Intent::Split { reserved_at, .. }) = cluster.intent(node, 10) else { return false };
-        cluster.replica_status(node, 11).is_some_and(|child| child.raft.durable > reserved_at.next())
-    };
-    cluster.run_until(ms(1_000), |cluster| (1..=3).any(|node| is_ahead(cluster, node)));
-    let (ahead, mut lost): (Vec<_>, Vec<_>) = (1..=3).partition(|node| is_ahead(&mut cluster, *node));
-    lost.extend(&ahead[1..]);
-    (1..=3).for_each(|node| cluster.kill(node));
-    let disk = cluster.node(ahead[0]).snapshots.clone();
-    assert!(disk.list().iter().filter(|file| disk.remove(&file.0)).count() > 0);
-    cluster.start(ahead[0]);
-    cluster.run_for(ms(3_000));
-    let mut options = options(&lost);
-    options.discard_lost_groups = true;
-    let dir = tempfile::tempdir().unwrap();
-    options.entries_dir = Some(dir.path().into());
-    let done = run(&mut cluster, &options);
-    assert!(done.saved_entries.iter().map(|it| (it.group.0, it.file.is_some())).eq([(11, true)]), "{done:?}");
-    assert_eq!((outcome(&done), done.without_survivor), ((vec![1, 10, 11], vec![]), vec![]));
-    assert_eq!((cluster.count(10, 1), cluster.count(11, 9)), (Ok(1), Ok(1)));
-}
-
-#[test]
-fn child_with_a_damaged_snapshot_stays_down_until_the_file_is_restored() {
-    let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, ..dynamic(3) });
-    cluster.must_operate(10, split(11, 5));
-    cluster.put(11, 9);
-    cluster.run_for(ms(1_000));
-    (1..=3).for_each(|node| cluster.kill(node));
-    let (disk, files) = (cluster.node(1).snapshots.clone(), cluster.node(1).snapshots.list());
-    let flip = || assert!(files.iter().filter(|file| disk.flip(&file.0, 30, 1)).count() > 0);
-    flip();
-    cluster.start(1);
-    cluster.run_for(ms(3_000));
-    let done = run(&mut cluster, &options(&[2, 3]));
-    assert_eq!((outcome(&done), done.without_survivor), ((vec![1, 10], vec![]), vec![GroupId(11)]));
-
-    cluster.kill(1);
-    flip();
-    cluster.start(1);
-    cluster.run_for(ms(3_000));
-    assert_eq!(outcome(&run(&mut cluster, &options(&[2, 3]))), (vec![11], vec![]));
-    assert_eq!((cluster.count(10, 1), cluster.count(11, 9)), (Ok(1), Ok(2)));
+fn child_that_has_lost_its_snapshot_is_recovered_from_both_logs() {
+    for has_ended in [false, true] {
+        let mut cluster = Cluster::with_group(Setup { level: LEVEL_MAX, ..dynamic(3) });
+        let leader = cluster.leading(10).unwrap();
+        cluster.begin(leader, 10, split(11, 5));
+        let has_log = |cluster: &mut Cluster, node| {
+            let Some(Intent::Split { reserved_at, .. }) = cluster.intent(node, 10) else { return false };
+            cluster.replica_status(node, 11).is_some_and(|child| child.raft.durable > reserved_at.next())
+        };
+        cluster.run_until(ms(1_000), |cluster| (1..=3).any(|node| has_log(cluster, node)));
+        let survivor = (1..=3).find(|node| has_log(&mut cluster, *node)).unwrap();
+        if has_ended {
+            cluster.put(11, 9);
+            cluster.run_for(ms(1_000));
+        }
+        (1..=3).for_each(|node| cluster.kill(node));
+        let disk = cluster.node(survivor).snapshots.clone();
+        assert!(disk.list().iter().filter(|file| disk.remove(&file.0)).count() > 0);
+        cluster.start(survivor);
+        cluster.run_for(ms(3_000));
+        let done = run(&mut cluster, &options(&Vec::from_iter((1..=3).filter(|node| *node != survivor))));
+        assert_eq!((outcome(&done), done.without_survivor), ((vec![1, 10, 11], vec![]), vec![]));
+        assert_eq!((cluster.count(10, 1), cluster.count(11, 9)), (Ok(1), Ok(1 + u64::from(has_ended))));
+    }
 }
 
 #[test]
@@ -397,8 +374,6 @@ fn child_that_cannot_be_stored_hinders_its_parent_unless_it_is_given_up() {
             assert_eq!(run(&mut cluster, &options).without_survivor, [GroupId(11)]);
         }
         cluster.node(3).snapshots.set_capacity(256 << 20);
-        // Snapshots pause for longer after each failure.
-        cluster.run_for(ms(60_000));
         assert_eq!(run(&mut cluster, &options).hindered, []);
         assert_eq!((cluster.count(10, 1), cluster.hosts(11).is_empty()), (Ok(1), gives_up));
         assert!(gives_up || cluster.count(11, 9) == Ok(1));

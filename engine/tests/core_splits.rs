@@ -390,6 +390,25 @@ fn failed_seed_write_falls_back_to_later_snapshot() {
 }
 
 #[test]
+fn only_member_rebuilds_a_lost_snapshot_of_a_child_from_the_log_of_its_parent() {
+    let mut cluster = Cluster::new(Setup { founders: 1, ..dynamic(1) });
+    cluster.elect();
+    cluster.operate(1, 10, create(&[1])).unwrap();
+    cluster.put(10, 9);
+    cluster.must_operate(10, split(11, 5));
+    (0..3).for_each(|_| cluster.put(11, 9));
+    for round in 0..2 {
+        cluster.kill(1);
+        let disk = cluster.node(1).snapshots.clone();
+        assert!(disk.list().iter().filter(|file| disk.remove(&file.0)).count() > 0);
+        cluster.start(1);
+        cluster.put(11, 9);
+        cluster.power_cycle();
+        assert_eq!(cluster.count(11, 9), Ok(5 + round));
+    }
+}
+
+#[test]
 fn survivor_keeps_the_keys_of_a_child_that_it_could_not_store() {
     let mut cluster = Cluster::with_group(dynamic(3));
     cluster.node(3).snapshots.set_capacity(0);

@@ -72,7 +72,7 @@ pub(crate) struct Parts {
     pub(crate) problems: StateProblems,
     pub(crate) promises: Promises,
     pub(crate) retirements: Retirements,
-    /// By slot: the untouched logs whose state the store lacked at the start, each with the settings of its earlier promises.
+    /// By slot: the untouched logs whose state was missing at the start, each with the settings of its earlier promises.
     pub(crate) stateless_logs: BTreeMap<u32, (RecoveredGroup, logdrive_shard::Config)>,
     pub(crate) dynamic: Dynamic,
     pub(crate) rehoming: Rehoming,

@@ -86,7 +86,8 @@ pub fn recover(
     remains::check_dir(run.transport, options, &census, plan)?;
     run.begin_history(&census, plan)?;
     run.exclude_lost()?;
-    let mut allowed = plan.groups.iter().map(|planned| (planned.group, planned.own_last())).collect();
+    let own_log = |planned: &GroupRecovery| planned.from_parent.map_or(planned.last, |_| LogIndex(0));
+    let mut allowed = plan.groups.iter().map(|planned| (planned.group, own_log(planned))).collect();
     let mut done = Done::default();
     for round in 0.. {
         let census = run.await_commits()?;

@@ -177,13 +177,6 @@ pub struct GroupRecovery {
     pub quarantined: Vec<NodeId>,
 }
 
-impl GroupRecovery {
-    /// The end of what it keeps of its own log. A child that continues from its split keeps nothing.
-    pub(super) fn own_last(&self) -> LogIndex {
-        self.from_parent.map_or(self.last, |_| LogIndex(0))
-    }
-}
-
 /// Why a recovery did not begin, or did not finish. It can always be repeated, and then continues where it stopped.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

@@ -83,11 +83,7 @@ impl InstallHandler<'_> {
         if !self.seed_log(slot, &base_of(seed)) {
             return false;
         }
-        self.sessions.install(
-            slot,
-            seed.index,
-            SavedSessions::decode(&seed.sessions).expect("this core has encoded them"),
-        );
+        self.sessions.install(slot, seed.index, sessions_of(seed));
         self.snapshots.groups[slot as usize].file_bytes = file_bytes;
         self.snapshots.counters.installed += 1;
         true
@@ -110,7 +106,11 @@ pub(crate) fn discard_seed_file(snapshots: &mut Snapshots, file: SnapshotId) {
     snapshots.more = true;
 }
 
-fn base_of(seed: &Seed) -> logdrive_shard::SnapshotMeta {
+pub(crate) fn sessions_of(seed: &Seed) -> SavedSessions {
+    SavedSessions::decode(&seed.sessions).expect("this core has encoded them")
+}
+
+pub(crate) fn base_of(seed: &Seed) -> logdrive_shard::SnapshotMeta {
     logdrive_shard::SnapshotMeta {
         index: if crate::mutant::CHILD_LOG_FROM_START.on() { LogIndex(1) } else { seed.index },
         term: SEED_TERM,

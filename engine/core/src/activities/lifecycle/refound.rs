@@ -1,8 +1,6 @@
 //! A core's part in a recovery or a restore. `shard/src/refound.rs` has the steps, and `maintenance/recover/` the coordinator.
 
-use logdrive_shard::{
-    Group, GroupId, Intent, LogEnd, LogIndex, Membership, ReplicaNumber, SessionTable, Term,
-};
+use logdrive_shard::{Group, GroupId, LogEnd, LogIndex, Membership, ReplicaNumber, SessionTable, Term};
 
 use super::damage::give_up_untouched_log;
 use super::handler::LifecycleHandler;
@@ -11,7 +9,7 @@ use crate::base::replica::LocalReplica;
 use crate::base::slot::SlotFlags;
 use crate::consensus::discard::discard_unborn;
 use crate::consensus::hosting::hosted_slot;
-use crate::consensus::identity::{awaited_children, child_of, is_outdated};
+use crate::consensus::identity::is_outdated;
 use crate::consensus::numbers::on_removal_reported;
 use crate::consensus::step::end_step;
 use crate::ids::Slot;
@@ -29,6 +27,8 @@ use crate::wire::maintenance::recovery::{
 
 impl LifecycleHandler<'_> {
     pub(crate) fn probe(&mut self, Probe { groups }: Probe) -> Vec<Position> {
+        // The operator has probably freed the disk since a snapshot failed.
+        self.snapshots.failures.shorten();
         let append = |group: u64| {
             let slot = Slot(hosted_slot(&self.parts.groups, GroupId(group))?);
             let admit = |parts: &Parts, _: &[Group], slot: Slot, _| match parts.groups[slot.0]
@@ -72,9 +72,6 @@ impl LifecycleHandler<'_> {
             let Ok(entries) = entries.iter().map(|entry| Membership::decode(entry)).collect() else {
                 continue;
             };
-            if !self.make_way_for_seed(slot) {
-                continue;
-            }
             let last = self.rafts[slot as usize].last_index();
             if self.rafts.step(self.parts, slot, |group, env| group.force(env, floor, entries)) {
                 self.parts.retirements.forget(slot);
@@ -87,25 +84,6 @@ impl LifecycleHandler<'_> {
             }
             end_step(self.parts, self.rafts, slot);
         }
-    }
-
-    /// The plan has a child continue from its split if the parent's log ends there. So one that has lost its state in memory gives up its
-    /// later entries; a store would apply them. Returns false if that has to wait.
-    fn make_way_for_seed(&mut self, parent: u32) -> bool {
-        let (groups, raft) = (&self.parts.groups, &self.rafts[parent as usize]);
-        let (index, last) = (raft.membership_index(), raft.membership());
-        let yields_seed = self.backend.restarts_from_snapshots()
-            && matches!(last.intent(), Some(Intent::Split { .. }))
-            && (groups[parent].applied < index
-                || self.parts.dynamic.seeds.contains_key(&(groups.id(parent), index)));
-        let child =
-            child_of(groups, parent, index, last).filter(|_| yields_seed).and_then(|(child, origin)| {
-                hosted_slot(groups, child).filter(|slot| {
-                    groups.table().origin(*slot) == Some(&origin)
-                        && self.rafts[*slot as usize].last_index() == LogIndex(0)
-                })
-            });
-        child.is_none_or(|child| give_up_untouched_log(self.parts, self.rafts, child))
     }
 
     pub(crate) fn discard(&mut self, Discard { groups }: Discard) {
@@ -232,17 +210,28 @@ pub(super) fn problem(parts: &Parts, rafts: &Rafts, slot: u32) -> Option<String>
         ),
         None if raft.is_being_refounded() => {
             // Its snapshot waits for theirs.
-            let children = awaited_children(parts, slot).filter_map(|child| parts.groups.slot_of(child));
+            let children = awaited_children(parts, parts.groups.id(slot))
+                .filter_map(|child| parts.groups.slot_of(child));
             children.chain([slot]).find_map(|slot| parts.problems.snapshot_failure(slot)).map(Into::into)
         }
         None => parts.problems.snapshot_failure(slot).filter(|_| awaits_seed(parts, slot)).map(Into::into),
     }
 }
 
-/// Whether an empty child has yet to store the state that its parent has for it.
+/// The children that are yet to store the states that this group has for them.
+fn awaited_children(parts: &Parts, parent: GroupId) -> impl Iterator<Item = GroupId> {
+    parts
+        .dynamic
+        .seeds
+        .range((parent, LogIndex(0))..=(parent, LogIndex(u64::MAX)))
+        .map(|(_, seed)| seed.child)
+}
+
 fn awaits_seed(parts: &Parts, slot: u32) -> bool {
-    let parent = parts.groups.table().origin(slot).and_then(|it| parts.groups.slot_of(it.parent?.group));
-    parent.is_some_and(|parent| awaited_children(parts, parent).any(|child| child == parts.groups.id(slot)))
+    let parent = parts.groups.table().origin(slot).and_then(|origin| origin.parent);
+    parent.is_some_and(|parent| {
+        awaited_children(parts, parent.group).any(|child| child == parts.groups.id(slot))
+    })
 }
 
 /// The replica that a position is for, and the position as a floor.

@@ -102,7 +102,7 @@ impl LifecycleHandler<'_> {
             self.parts.retirements.report_removal(slot, *removal);
             self.parts.retirements.expedite(&mut self.parts.groups, slot);
         }
-        if is_damaged && is_dynamic && applied == LogIndex(0) && self.backend.loads_by_jobs() {
+        if is_damaged && is_dynamic && applied == LogIndex(0) {
             self.parts.stateless_logs.insert(slot, (replayed, earlier.clone()));
         } else if !start.log_is_void {
             // Cache the entries that are not known to be committed: they will be needed first.
@@ -114,8 +114,13 @@ impl LifecycleHandler<'_> {
         Ok(())
     }
 
-    /// Starts a child again with its untouched log, now that its parent has repeated the fork. Returns false if it has no such log.
-    pub(crate) fn rejoin_log(&mut self, slot: u32, base: &SnapshotMeta) -> bool {
+    /// Starts a child again with its untouched log, now that its parent has repeated the split. Returns false if it has no such log.
+    pub(crate) fn rejoin_log(
+        &mut self,
+        slot: u32,
+        base: &SnapshotMeta,
+        sessions: impl FnOnce() -> SavedSessions,
+    ) -> bool {
         let found = self.parts.stateless_logs.remove(&slot);
         let Some((mut found, earlier)) =
             found.filter(|_| has_outgrown_seed(&self.parts.dynamic, slot, base.index))
@@ -125,14 +130,17 @@ impl LifecycleHandler<'_> {
         let (state, epoch) = (self.rafts[slot as usize].hard_state(), self.rafts[slot as usize].epoch());
         found.on_fork(base.clone(), state, self.parts.groups.replica(slot).clone());
         self.parts.dynamic.untouched.remove(&slot);
-        self.sessions.install(slot, base.index, SavedSessions::default());
+        self.sessions.install(slot, base.index, sessions());
         self.start_group(slot, found, &earlier).expect("a log that goes beyond its state need not be moved");
         self.rafts[slot as usize].begin_epoch_after(epoch);
         enable_replica_numbers(self.parts, self.rafts, slot);
         maybe_hold_back(self.parts, self.rafts, slot);
         update_routes(self.parts, self.rafts, slot);
         share_with_members(self.parts, self.rafts, slot);
-        self.store_handler().start_arrived(slot);
+        match self.backend.loads_by_jobs() {
+            true => self.store_handler().start_arrived(slot),
+            false => self.install_handler().note_arrival(slot, base.index),
+        }
         self.parts.groups.queue_apply(slot);
         self.parts.groups.queue_leader_change(slot);
         tracing::info!(group = %self.parts.groups.id(slot), "the group has its data again, because its parent has repeated the split");

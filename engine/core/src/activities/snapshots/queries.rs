@@ -7,7 +7,6 @@ use crate::api::CoreSettings;
 use crate::base::erased_machine::ErasedMachine;
 use crate::consensus::identity::is_child_at_risk;
 use crate::consensus::pulses::hears;
-use crate::consensus::schedule::has_outgrown_seed;
 use crate::ids::Slot;
 use crate::mutant;
 use crate::owners::apply::Backend;
@@ -68,9 +67,7 @@ pub(crate) fn has_last_seed(parts: &Parts, rafts: &[Group], slot: u32) -> bool {
     let parent = parts.groups.id(slot);
     let mut seeds = parts.dynamic.seeds.range((parent, LogIndex(0))..=(parent, LogIndex(u64::MAX)));
     seeds.any(|(_, seed)| {
-        let is_needed = |child| {
-            !has_outgrown_seed(&parts.dynamic, child, seed.index) && !goes_on_elsewhere(parts, rafts, child)
-        };
+        let is_needed = |child| !goes_on_elsewhere(parts, rafts, child);
         seed.written.is_none() && parts.groups.slot_of(seed.child).is_none_or(is_needed)
     }) && !mutant::SNAPSHOT_DROPS_SEED.on()
 }

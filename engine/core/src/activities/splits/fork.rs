@@ -95,8 +95,8 @@ impl SplitHandler<'_> {
     /// Starts a child's log after its forked state, if it has one. Returns false if the log has no room yet.
     pub(crate) fn adopt_fork(&mut self, slot: u32) -> bool {
         let Some(base) = self.backend.group(slot).forked.take() else { return true };
-        let is_adopted =
-            self.lifecycle_handler().rejoin_log(slot, &base) || self.install_handler().seed_log(slot, &base);
+        let is_adopted = self.lifecycle_handler().rejoin_log(slot, &base, Default::default)
+            || self.install_handler().seed_log(slot, &base);
         if is_adopted && self.backend.hands_data_over() {
             self.rafts.step(self.parts, slot, |group, env| group.hasten_first_campaign(env));
             end_step(self.parts, self.rafts, slot);

@@ -2,12 +2,12 @@
 //!
 //! The part that was cut off, the *seed*, becomes the state in the child's slot. It is written from there like any snapshot, and the
 //! child's log then begins after it. Until then the child's replica is empty: it votes, but neither campaigns nor serves reads. One
-//! that is no longer empty, or is gone, ignores the seed.
+//! that is no longer empty, or is gone, ignores the seed. One that has lost its snapshot gets the seed again, and keeps its log.
 
 use logdrive_shard::{Group, GroupId, LogIndex, Membership, ReplicaNumber};
 
 use super::handler::SplitHandler;
-use crate::activities::install::seed::{discard_seed_file, may_begin_seeding};
+use crate::activities::install::seed::{base_of, discard_seed_file, may_begin_seeding, sessions_of};
 use crate::activities::lifecycle::damage::give_up_untouched_log;
 use crate::activities::lifecycle::proof::is_remnant;
 use crate::activities::snapshots::claims::{is_overdrawn_by, lower_debt, owe_snapshot};
@@ -82,7 +82,8 @@ impl SplitHandler<'_> {
             return false;
         };
         if let Some(file) = seed.written {
-            return !self.install_handler().adopt_seed(slot, seed, file);
+            return !(self.rejoin_log(slot, seed, file)
+                || self.install_handler().adopt_seed(slot, seed, file));
         }
         if is_writing_seed(self.rafts, self.snapshots, slot) {
             return true;
@@ -92,9 +93,9 @@ impl SplitHandler<'_> {
         let has_ended = parent
             .map(|slot| &self.rafts[slot as usize])
             .is_none_or(|raft| raft.committed_membership().0 > seed.index && !raft.is_being_refounded());
+        let has_log = has_outgrown_seed(&self.parts.dynamic, slot, seed.index);
         let is_hopeless = seed.attempts == SEED_ATTEMPTS
-            || (has_outgrown_seed(&self.parts.dynamic, slot, seed.index)
-                && self.parts.retirements.reported_removal(slot).is_some());
+            || (has_log && self.parts.retirements.reported_removal(slot).is_some());
         if has_ended && is_hopeless && goes_on_elsewhere(self.parts, self.rafts, slot) {
             self.machine.forget(slot);
             return false;
@@ -103,8 +104,7 @@ impl SplitHandler<'_> {
             && parent.is_some_and(|parent| self.must_yield(parent, seed));
         if seed.retry_at <= self.parts.now
             && !yields
-            && !has_outgrown_seed(&self.parts.dynamic, slot, seed.index)
-            && self.prepare_for_seed(slot, parent, seed.index)
+            && (has_log || self.prepare_for_seed(slot, parent, seed.index))
             && may_begin_seeding(self.rafts, &self.parts.settings, self.snapshots, slot)
         {
             let placed = self.place_seed(slot, seed);
@@ -122,6 +122,12 @@ impl SplitHandler<'_> {
             seed.attempts = SEED_ATTEMPTS.min(seed.attempts + 1);
         }
         true
+    }
+
+    /// Lets a child that has lost its snapshot go on with the log that it has kept. Returns false if it has none.
+    fn rejoin_log(&mut self, slot: u32, seed: &Seed, file: SnapshotId) -> bool {
+        self.snapshots.store.header(file).is_some()
+            && self.lifecycle_handler().rejoin_log(slot, &base_of(seed), || sessions_of(seed))
     }
 
     /// A node that catches up may apply more splits at once than it could restart with. Their parents then take their snapshots first.

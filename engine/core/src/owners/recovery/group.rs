@@ -124,7 +124,7 @@ impl RecoveredGroup {
         self.base = Some(snapshot);
     }
 
-    /// The store has the state that this log continues. The empty replica that has run meanwhile had `state`.
+    /// A repeated split has made the state that this log continues. The empty replica that has run meanwhile had `state`.
     pub(crate) fn on_fork(&mut self, base: SnapshotMeta, state: HardState, replica: LocalReplica) {
         self.on_snapshot(self.generation.life, base);
         (self.state.term, self.state.vote, self.replica) = (state.term, state.vote, Some(replica));
