@@ -343,7 +343,7 @@ fn child_that_has_lost_its_snapshot_is_recovered_from_both_logs() {
         cluster.run_until(ms(1_000), |cluster| (1..=3).any(|node| has_log(cluster, node)));
         let survivor = (1..=3).find(|node| has_log(&mut cluster, *node)).unwrap();
         if has_ended {
-            cluster.put(11, 9);
+            [(11, 9), (10, 2), (10, 2)].into_iter().for_each(|(group, key)| cluster.put(group, key));
             cluster.run_for(ms(1_000));
         }
         (1..=3).for_each(|node| cluster.kill(node));
@@ -355,6 +355,33 @@ fn child_that_has_lost_its_snapshot_is_recovered_from_both_logs() {
         assert_eq!((outcome(&done), done.without_survivor), ((vec![1, 10, 11], vec![]), vec![]));
         assert_eq!((cluster.count(10, 1), cluster.count(11, 9)), (Ok(1), Ok(1 + u64::from(has_ended))));
     }
+}
+
+#[test]
+fn child_whose_log_is_past_its_split_stays_down_until_its_snapshot_is_restored() {
+    let mut setup = Setup { level: LEVEL_MAX, ..dynamic(3) };
+    setup.settings.snapshots.keep_trailing_entries = 0;
+    let mut cluster = Cluster::with_group(setup);
+    cluster.must_operate(10, split(11, 5));
+    [(11, 9), (10, 2), (10, 2)].into_iter().for_each(|(group, key)| cluster.put(group, key));
+    cluster.run_for(ms(1_000));
+    cluster.snapshot(1, by_id(11));
+    cluster.run_for(ms(1_000));
+    (1..=3).for_each(|node| cluster.kill(node));
+    let (disk, files) = (cluster.node(1).snapshots.clone(), cluster.node(1).snapshots.list());
+    let flip = || assert!(files.iter().filter(|file| disk.flip(&file.0, 30, 1)).count() > 0);
+    flip();
+    cluster.start(1);
+    cluster.run_for(ms(3_000));
+    let done = run(&mut cluster, &options(&[2, 3]));
+    assert_eq!((outcome(&done), done.without_survivor), ((vec![1, 10], vec![]), vec![GroupId(11)]));
+
+    cluster.kill(1);
+    flip();
+    cluster.start(1);
+    cluster.run_for(ms(3_000));
+    assert_eq!(outcome(&run(&mut cluster, &options(&[2, 3]))), (vec![11], vec![]));
+    assert_eq!((cluster.count(10, 1), cluster.count(11, 9)), (Ok(1), Ok(2)));
 }
 
 #[test]

@@ -323,7 +323,9 @@ fn cancelled_split_is_not_retried_without_voter_that_bound_child() {
 #[test]
 fn child_survives_unreadable_snapshot_with_or_without_other_copies() {
     for voters in [&[1][..], &[1, 2, 3]] {
-        let mut cluster = Cluster::with_group(dynamic(4));
+        let mut setup = dynamic(4);
+        setup.settings.snapshots.keep_trailing_entries = 0;
+        let mut cluster = Cluster::with_group(setup);
         cluster.must_operate(10, move_to(&[1]));
         cluster.must_operate(10, split(11, 5));
         cluster.must_operate(11, move_to(voters));
@@ -334,6 +336,8 @@ fn child_survives_unreadable_snapshot_with_or_without_other_copies() {
             .result
             .unwrap();
         cluster.settle_group(11);
+        // Otherwise the two logs would be enough.
+        cluster.snapshot(1, by_id(11));
         cluster.put(11, 8);
         cluster.put(10, 2);
         cluster.kill(1);
@@ -396,7 +400,7 @@ fn only_member_rebuilds_a_lost_snapshot_of_a_child_from_the_log_of_its_parent() 
     cluster.operate(1, 10, create(&[1])).unwrap();
     cluster.put(10, 9);
     cluster.must_operate(10, split(11, 5));
-    (0..3).for_each(|_| cluster.put(11, 9));
+    (0..3).for_each(|_| [(10, 1), (11, 9)].into_iter().for_each(|(group, key)| cluster.put(group, key)));
     for round in 0..2 {
         cluster.kill(1);
         let disk = cluster.node(1).snapshots.clone();

@@ -209,7 +209,7 @@ fn seeds_with_merges_reach_their_cases() {
         // The survivor of a parent replays a split, whose child has lost its snapshot but kept a later log.
         (
             "--seed 95003171 --profile swarm --ticks 3000 --dynamic-groups --merges --recover --long-tasks --comparisons --levels 5,6,7",
-            &["groups recovered"],
+            &["recoveries interrupted"],
         ),
         // A group starts again as empty on a node that restarts, and still has the log of its retired replica.
         (

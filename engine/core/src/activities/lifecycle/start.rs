@@ -5,6 +5,7 @@ use logdrive_shard::{Group, LogEnd, LogIndex, Setup, SnapshotMeta, Start, StartE
 use super::copies::maybe_hold_back;
 use super::damage::write_losses;
 use super::handler::LifecycleHandler;
+use crate::activities::snapshots::queue::resume_postponed_snapshot;
 use crate::api::StateMachine;
 use crate::base::errors::OpenError;
 use crate::base::replica::LocalReplica;
@@ -141,6 +142,7 @@ impl LifecycleHandler<'_> {
             true => self.store_handler().start_arrived(slot),
             false => self.install_handler().note_arrival(slot, base.index),
         }
+        resume_postponed_snapshot(&self.parts.groups, self.snapshots, slot);
         self.parts.groups.queue_apply(slot);
         self.parts.groups.queue_leader_change(slot);
         tracing::info!(group = %self.parts.groups.id(slot), "the group has its data again, because its parent has repeated the split");

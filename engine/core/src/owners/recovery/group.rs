@@ -154,6 +154,11 @@ impl RecoveredGroup {
         self.log.first.0 > self.applied + 1
     }
 
+    /// Whether it has no state, and its log continues one at `index`.
+    pub(super) fn lacks_only_state_at(&self, index: LogIndex) -> bool {
+        self.applied == 0 && self.log.first <= index.next()
+    }
+
     /// Switches to a later generation, which voids the previous log. A new life also voids everything else except term and vote.
     pub(super) fn reset_group(&mut self, generation: Generation) {
         let same_life = generation.life == self.generation.life;

@@ -177,11 +177,14 @@ pub(crate) fn recover(
     })
 }
 
-/// A child that has had a log here, or has left, needs no seed once its split has ended.
+/// A child that has had a log here, or has left, needs no seed once its split has ended, unless it lacks only that.
 fn take_seeds(applier: &mut Applier, table: &SlotTable, replayed: &[RecoveredGroup]) -> Vec<(u32, Seed)> {
     for (_, seed) in &mut applier.unsaved_seeds {
         let has_begun = match table.slot_of(seed.child) {
-            Some(slot) => replayed[slot as usize].log_last() > LogIndex(0),
+            Some(slot) => {
+                let child = &replayed[slot as usize];
+                child.log_last() > LogIndex(0) && !child.lacks_only_state_at(seed.index)
+            }
             None => table.has_record(seed.child),
         };
         if has_begun {
