@@ -11,7 +11,9 @@ fn rate_axis(plot: &mut Plot, highest: f64) -> Axis {
     let axis = Axis { pixels: (plot.bottom, TOP), ..Axis::linear(highest) };
     for &tick in &axis.ticks {
         plot.line("grid", &[(LEFT, axis.at(tick)), (RIGHT, axis.at(tick))]);
-        plot.text("end", (LEFT - 8.0, axis.at(tick) + 4.0), &format!("{}/s", count(tick)));
+        // The margin has room for six digits.
+        let label = if tick < 1e6 { count(tick) } else { format!("{} M", tick / 1e6) };
+        plot.text("end", (LEFT - 8.0, axis.at(tick) + 4.0), &format!("{label}/s"));
     }
     axis
 }
