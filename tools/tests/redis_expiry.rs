@@ -106,7 +106,11 @@ fn check(who: &str, address: SocketAddr) {
     let mut client = Client::connect(address);
     let started = now();
     for (line, expected) in ANSWERS {
-        let reply = client.ask(&line.split(' ').collect::<Vec<_>>());
+        // A node does not count keys for three seconds after balancing has moved a leader to it.
+        let reply = eventually("leaders have settled", || {
+            let reply = client.ask(&line.split(' ').collect::<Vec<_>>());
+            (!text(&reply).starts_with("-BUSY groups have just moved")).then_some(reply)
+        });
         if !(line.starts_with("TTL ") && is_aged_ttl(&text(&reply), expected, started.elapsed())) {
             assert_eq!(text(&reply), *expected, "{who}: {line}");
         }
