@@ -166,12 +166,24 @@ fn stuck_group_is_refused_at_its_quota_while_others_continue() {
     reunite(cluster, last);
 }
 
-/// Half the groups have only voters 1 and 2, and node 1 freezes. Their individual limits add up to several
-/// times the log.
 #[test]
 #[ignore = "long"]
 fn many_stuck_groups_are_refused_before_healthy_ones() {
-    let mut cluster = Cluster::elected(smallest(3, 32));
+    write_beside_many_orphans(smallest(3, 32));
+}
+
+#[test]
+#[ignore = "long"]
+fn stuck_groups_get_no_share_of_a_budget_that_fills_no_segment() {
+    let mut setup = smallest(3, 32);
+    setup.settings.wal.budget_bytes += setup.settings.wal.segment_bytes - 4096;
+    write_beside_many_orphans(setup);
+}
+
+/// Half the groups have only voters 1 and 2, and node 1 freezes. Their individual limits add up to several
+/// times the log.
+fn write_beside_many_orphans(setup: Setup) {
+    let mut cluster = Cluster::elected(setup);
     let orphans = 17..=32;
     for group in orphans.clone() {
         cluster.must_change(group, &MembershipChange::of(&[MemberStep::Remove(NodeId(3))]));

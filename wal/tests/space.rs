@@ -94,6 +94,31 @@ fn full_budget_refuses_entries_but_accepts_states_and_compactions() {
     assert_eq!(found.states[&1], 19u64.to_le_bytes());
 }
 
+/// Half a segment is what the engine lets groups keep that cannot commit. It also keeps a sixteenth of the budget free.
+#[test]
+fn smallest_log_keeps_taking_entries_beside_half_a_segment_that_stays() {
+    const HEADROOM: u64 = 20 << 10;
+    // Entries of these sizes leave up to half of a block empty.
+    for (batch_bytes_max, len) in [(4096, 1080), (4096, 2050), (4096, 4100), (16 << 10, 2050)] {
+        let (mut wal, _) = new_log(Options { batch_bytes_max, payload_bytes_max: 16 << 10, ..budget(5) });
+        let (staying, passing, mut now) = (wal.stream(StreamId(1)), wal.stream(StreamId(2)), 0);
+        wal.put_state(staying, b"vote").unwrap();
+        for index in 1..=(32 << 10) / (len as u64 + 30) {
+            wal.append(staying, header(index), &payload(1, index, len)).unwrap();
+        }
+        for index in 1..=200 {
+            let has_room = (0..200).any(|_| {
+                turn(&mut wal, &mut now);
+                wal.admit(HEADROOM + 200).is_ok()
+            });
+            assert!(has_room, "batches of {batch_bytes_max}, entries of {len}: {:?}", wal.stats());
+            wal.append(passing, header(index), &payload(2, index, 100)).unwrap();
+            wal.compact(passing, index).unwrap();
+        }
+        assert!(wal.stats().segments_recycled > 10, "{:?}", wal.stats());
+    }
+}
+
 #[test]
 fn exhausted_reserve_refuses_states_safely() {
     let (mut wal, device) = new_log(budget(5));

@@ -38,6 +38,8 @@ fn seeds_with_configured_groups_reach_their_cases() {
             "--seed 9600566 --profile network --ticks 3000 --auto-timing --long-tasks --comparisons --levels 7",
             &[],
         ),
+        // The smallest log keeps moving the entries of a group that cannot commit, in small batches. This case has no mark of its own.
+        ("--seed 94017559 --profile disk --ticks 3000 --programs --levels 6,7", &[]),
         // A returning node installs hundreds of snapshots, which must leave reclaim room to work in. This case has no mark of its own.
         (
             "--seed 67300480 --profile scale --ticks 1000 --nodes 3 --cores 1 --levels 7",

@@ -126,8 +126,8 @@ impl<D: Disk> Wal<D> {
                 continue;
             }
             let (index, tag, note) = (header.index, header.tag, header.note);
-            let (lsn, _) =
-                self.put(&RecordHeader { kind: Kind::Moved, stream: id, index, tag, note }, &payload);
+            let record = RecordHeader { kind: Kind::Moved, stream: id, index, tag, note };
+            let lsn = self.put_copy(&record, &payload);
             self.note_dead_at(old, self.index.stream(stream).mean_bytes());
             self.index.place(stream, index, lsn);
             self.losses.rewritten(stream, index, index);

@@ -382,8 +382,7 @@ impl<D: Disk> Wal<D> {
             assert_eq!(header.index, job.next(), "copies are put in the order of the indexes");
             let EntryHeader { index, tag, note } = header;
             let record = RecordHeader { kind: Kind::Copy, stream, index, tag, note };
-            let (lsn, _) = self.put(&record, &payload);
-            job.positions.push(lsn);
+            job.positions.push(self.put_copy(&record, &payload));
         }
         CopyProgress::Continue
     }

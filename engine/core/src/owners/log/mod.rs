@@ -68,6 +68,8 @@ pub(crate) struct Log {
     pub(crate) ended_ids: EndedIds,
     /// Bytes reserved for entries from other leaders; see `space`.
     headroom: u64,
+    /// The bytes that all groups together may have uncommitted; see `space`.
+    shared_bytes: u64,
     /// The most that a live replica's hard state takes in the log.
     state_record_bytes: u64,
     /// When to retry a log that is out of space.
@@ -115,6 +117,7 @@ impl Log {
     ) -> Log {
         Log {
             headroom: Self::headroom(settings, wal.space().budget_bytes),
+            shared_bytes: space::shared_bytes(wal.entry_bytes_max(), settings.wal.segment_bytes),
             state_record_bytes: Self::state_record_bytes(groups.table().dynamic().next().is_some()),
             intake: Intake::new(settings, wal.durable_end()),
             throttle: Throttle::default(),

@@ -85,9 +85,8 @@ impl Log {
     /// Checks that a group with `own` bytes uncommitted may add `bytes`, while all groups together have `all`.
     #[inline]
     pub(crate) fn admit_to_share(&self, own: u64, all: u64, bytes: u64) -> Result<(), Error> {
-        let most = self.wal.entry_bytes_max() / UNCOMMITTED_DIVISOR;
         let is_unbounded = mutant::SHARES_ADD_UP.on() || mutant::GROUPS_UNBOUNDED.on();
-        match is_within(own, all, bytes, most) || is_unbounded {
+        match is_within(own, all, bytes, self.shared_bytes) || is_unbounded {
             true => Ok(()),
             false => Err(busy(Busy::GroupUncommitted)),
         }
@@ -153,6 +152,12 @@ impl Log {
         let budget = if is_disk_full { u64::MAX } else { space.budget_bytes };
         Error::OutOfSpace { used: space.used_bytes, budget }
     }
+}
+
+/// The bytes that all groups together may have uncommitted. Only whole segments count, since the log uses no others. The smallest log then
+/// has half a segment to move, and three quarters of one would keep it full.
+pub(super) fn shared_bytes(entry_bytes_max: u64, segment_bytes: u64) -> u64 {
+    (entry_bytes_max - entry_bytes_max % segment_bytes.max(1)) / UNCOMMITTED_DIVISOR
 }
 
 /// Whether a group with `own` bytes uncommitted may add `more`, while all groups use `all` of `most`. The last entry may exceed the
