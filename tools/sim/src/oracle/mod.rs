@@ -18,6 +18,7 @@ mod durability;
 mod durable_core;
 mod durable_groups;
 mod durable_member;
+mod false_damage;
 mod feeds;
 mod group_isolation;
 mod group_lifecycle;
@@ -78,6 +79,7 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
         Box::<Availability>::default(),
         Box::<LeaderTransfers>::default(),
         Box::<SpaceRefusals>::default(),
+        Box::<false_damage::FalseDamage>::default(),
         Box::<rare_cases::RareCases>::default(),
     ];
     if plan.has_backups() {
