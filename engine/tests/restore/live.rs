@@ -13,7 +13,7 @@ use logdrive::runtime::CoreMoveError;
 use logdrive_shard::{GroupId, NodeId};
 use logdrive_testkit::temp_dir;
 use logdrive_testkit::threads::Cluster;
-use logdrive_testkit_base::wait::{eventually, patience};
+use logdrive_testkit_base::wait::{eventually, patience, retry};
 
 use super::common::{Machines, add, count, new_cluster, options, restore_all};
 use crate::engine_client::{later, operate};
@@ -127,10 +127,10 @@ fn child_of_a_restored_group_moves_between_cores_at_once() {
         for node in 1..=3 {
             let (engine, group) = (new.engine(node), GroupId(child));
             let to = CoreId(1 - eventually("the child", || engine.core_of(group)).0);
-            eventually("the move", || {
+            retry(&format!("the move of {group} on node {node}"), || {
                 let moved = block_on(engine.move_to_core(group, to));
                 assert!(!matches!(moved, Err(CoreMoveError::Failed { .. })), "{moved:?}");
-                moved.ok()
+                moved
             });
         }
     }

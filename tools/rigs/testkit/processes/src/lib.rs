@@ -313,6 +313,19 @@ pub struct Cluster {
     permit: Arc<Permit>,
 }
 
+/// The nodes' logs are removed with the cluster, so a test that fails prints their last errors.
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for node in self.nodes.iter().filter(|_| std::thread::panicking()) {
+            let log = node.stderr();
+            let errors: Vec<&str> = log.lines().filter(|line| line.contains("ERROR")).collect();
+            for line in &errors[errors.len().saturating_sub(10)..] {
+                eprintln!("node {}: {line}", node.id);
+            }
+        }
+    }
+}
+
 impl Cluster {
     /// A second process for a node's directory and identity, with listening addresses of its own.
     pub fn twin(node: &Node) -> Node {
