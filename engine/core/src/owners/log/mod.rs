@@ -117,7 +117,7 @@ impl Log {
     ) -> Log {
         Log {
             headroom: Self::headroom(settings, wal.space().budget_bytes),
-            shared_bytes: space::shared_bytes(wal.entry_bytes_max(), settings.wal.segment_bytes),
+            shared_bytes: Self::shared_bytes(settings, wal.entry_bytes_max()),
             state_record_bytes: Self::state_record_bytes(groups.table().dynamic().next().is_some()),
             intake: Intake::new(settings, wal.durable_end()),
             throttle: Throttle::default(),

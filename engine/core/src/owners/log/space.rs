@@ -36,6 +36,12 @@ impl Log {
         (budget_bytes / 16).min(settings.wal.segment_bytes / 2).min(HEADROOM_BYTES_MAX)
     }
 
+    /// Only whole segments count, since the log uses no others. So the smallest log has at most half a segment to move. Three quarters of
+    /// one would keep it full.
+    pub(super) fn shared_bytes(settings: &CoreSettings, entry_bytes_max: u64) -> u64 {
+        (entry_bytes_max - entry_bytes_max % settings.wal.segment_bytes.max(1)) / UNCOMMITTED_DIVISOR
+    }
+
     pub(super) fn state_record_bytes(has_dynamic_groups: bool) -> u64 {
         (STATE_BYTES + if has_dynamic_groups { ORIGIN_PREFIX_BYTES } else { 0 }) as u64 + RECORD_BYTES
     }
@@ -152,12 +158,6 @@ impl Log {
         let budget = if is_disk_full { u64::MAX } else { space.budget_bytes };
         Error::OutOfSpace { used: space.used_bytes, budget }
     }
-}
-
-/// The bytes that all groups together may have uncommitted. Only whole segments count, since the log uses no others. The smallest log then
-/// has half a segment to move, and three quarters of one would keep it full.
-pub(super) fn shared_bytes(entry_bytes_max: u64, segment_bytes: u64) -> u64 {
-    (entry_bytes_max - entry_bytes_max % segment_bytes.max(1)) / UNCOMMITTED_DIVISOR
 }
 
 /// Whether a group with `own` bytes uncommitted may add `more`, while all groups use `all` of `most`. The last entry may exceed the
