@@ -308,7 +308,7 @@ impl<D: Disk> Wal<D> {
     ) -> (Lsn, Ticket) {
         let fits = self.open.as_ref().is_some_and(|b| b.fits(payload.len())) && !self.directory.is_full();
         if !fits || self.is_cut_here() {
-            self.next_batch(payload.len());
+            self.next_batch(payload.len(), 0);
         }
         let batch = self.open.as_mut().expect("next_batch opens one");
         let before = batch.len;

@@ -94,13 +94,13 @@ fn full_budget_refuses_entries_but_accepts_states_and_compactions() {
     assert_eq!(found.states[&1], 19u64.to_le_bytes());
 }
 
-/// Half a segment is what the engine lets groups keep that cannot commit. It also keeps a sixteenth of the budget free.
+/// Half a segment is the share that the engine gives to groups that cannot commit. It also keeps a sixteenth of the budget free.
 #[test]
 fn smallest_log_keeps_taking_entries_beside_half_a_segment_that_stays() {
     const HEADROOM: u64 = 20 << 10;
-    // Entries of these sizes leave up to half of a block empty.
-    for (batch_bytes_max, len) in [(4096, 1080), (4096, 2050), (4096, 4100), (16 << 10, 2050)] {
-        let (mut wal, _) = new_log(Options { batch_bytes_max, payload_bytes_max: 16 << 10, ..budget(5) });
+    // Alone in a batch, the larger entries leave half of a block empty.
+    for (batch_bytes_max, len) in [(4096, 100), (4096, 1080), (4096, 2050), (4096, 4100), (16 << 10, 2050)] {
+        let (mut wal, _) = new_log(Options { batch_bytes_max, payload_bytes_max: 4100, ..budget(5) });
         let (staying, passing, mut now) = (wal.stream(StreamId(1)), wal.stream(StreamId(2)), 0);
         wal.put_state(staying, b"vote").unwrap();
         for index in 1..=(32 << 10) / (len as u64 + 30) {

@@ -29,7 +29,8 @@ pub struct Options {
     /// The maximum number of concurrent durable writes.
     pub writes_in_flight: u32,
     /// A batch is closed at this size. One record may make it larger, and large records
-    /// [may fill](super::Wal::allow_long_batches) four times as much while the disk is behind.
+    /// [may fill](super::Wal::allow_long_batches) four times as much while the disk is behind. One that
+    /// begins with reclaim's copies may fill 32 KiB.
     pub batch_bytes_max: u32,
     /// While a write is in flight, a smaller batch waits for a completion or for half the mean write time.
     /// This saves CPU, because a write of any size costs the same. An idle disk is never kept waiting. The

@@ -99,12 +99,12 @@ impl<D: Disk> Wal<D> {
     /// Closes the open batch early, and opens one with room for this payload.
     pub(super) fn cut_batch(&mut self, payload_bytes: usize) {
         self.count_cut();
-        self.next_batch(payload_bytes);
+        self.next_batch(payload_bytes, 0);
     }
 
-    /// Closes the open batch, and opens one with room for this payload.
+    /// Closes the open batch, and opens one with room for this payload, and for `least_bytes` in all.
     #[cold]
-    pub(super) fn next_batch(&mut self, payload_bytes: usize) {
+    pub(super) fn next_batch(&mut self, payload_bytes: usize, least_bytes: usize) {
         if let Some(batch) = self.open.take() {
             self.stats.batches_full += 1;
             self.closed_bytes += batch.len as u64;
@@ -116,8 +116,8 @@ impl<D: Disk> Wal<D> {
         // batch.
         let directory = if previous.is_some() { self.directory.finish() } else { &[] };
         let need = BATCH_HEADER_BYTES + directory.len() + payload_bytes + 2 * RECORD_OVERHEAD_MAX;
-        let limit =
-            need.max(long).max(self.options.batch_bytes_max as usize).min(self.segments.batch_bytes_max());
+        let wanted = long.max(least_bytes).max(self.options.batch_bytes_max as usize);
+        let limit = need.max(wanted).min(self.segments.batch_bytes_max());
         assert!(need <= limit, "a record of {payload_bytes} bytes was admitted and fits into no segment");
         let buffer = self.disk.buffer(limit);
         let mut batch = Batch::new(buffer, limit, lsn, self.next_ticket);

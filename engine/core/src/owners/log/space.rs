@@ -36,8 +36,8 @@ impl Log {
         (budget_bytes / 16).min(settings.wal.segment_bytes / 2).min(HEADROOM_BYTES_MAX)
     }
 
-    /// Only whole segments count, since the log uses no others. So the smallest log has at most half a segment to move. Three quarters of
-    /// one would keep it full.
+    /// Only whole segments count, since the log uses no others. The smallest log then shares half a segment. Three quarters of one would
+    /// keep it full, and so can the large entries that [`is_within`] lets exceed the share.
     pub(super) fn shared_bytes(settings: &CoreSettings, entry_bytes_max: u64) -> u64 {
         (entry_bytes_max - entry_bytes_max % settings.wal.segment_bytes.max(1)) / UNCOMMITTED_DIVISOR
     }
