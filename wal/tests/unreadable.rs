@@ -89,3 +89,13 @@ fn unreadable_device_fails_open_instead_of_looking_empty() {
     let Err(OpenError::Disk(error)) = open(&device).map(|_| ()) else { panic!("it opened") };
     assert_eq!(error.errno, libc::ENOMEM);
 }
+
+#[test]
+fn mark_that_cannot_be_read_for_now_is_no_damage() {
+    let (device, _) = closed_log(small(), 0, 30, 3000);
+    let name_contains = "wal.marks".to_owned();
+    device.inject(Fault { name_contains, ..Fault::next(OpKind::Read, FaultKind::Errno(libc::ENOMEM)) });
+    let Err(OpenError::Disk(error)) = open(&device).map(|_| ()) else { panic!("it opened") };
+    assert_eq!(error.errno, libc::ENOMEM);
+    assert_eq!(open(&device).unwrap().0.recovered().damage, []);
+}

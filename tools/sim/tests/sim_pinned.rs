@@ -208,7 +208,7 @@ fn seeds_with_merges_reach_their_cases() {
             "--seed 17990872282032 --profile default --ticks 3000 --dynamic-groups --machine kv --recover --long-tasks --comparisons --core-moves --levels 8",
             &["states set aside by a recovery"],
         ),
-        // The survivor of a parent replays a split, whose child has lost its snapshot but kept a later log.
+        // The survivor of a parent replays a split, whose child has lost its snapshot but kept a later log. This case has no mark of its own.
         (
             "--seed 95003171 --profile swarm --ticks 3000 --dynamic-groups --merges --recover --long-tasks --comparisons --levels 5,6,7",
             &["recoveries interrupted"],

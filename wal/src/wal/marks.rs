@@ -147,6 +147,8 @@ pub(super) fn find_marks<D: Disk>(disk: &mut D, listed: bool) -> Result<FoundMar
     for slot in 0..2 {
         let bytes = match read_slot(disk, file, slot) {
             Ok(bytes) => bytes,
+            // A lack of memory or threads says nothing about the mark.
+            Err(error) if error.is_postponed() => return Err(error.into()),
             Err(error) => {
                 // Ignore an unreadable mark.
                 tracing::warn!(%error, slot, "a mark cannot be read");

@@ -35,7 +35,8 @@ impl Observer for FalseDamage {
         let is_due = world.now() >= *next_poll_at && !self.suspects.contains(&world.node_of(at));
         let Some(core) = world.core(at).filter(|_| is_due) else { return Ok(()) };
         *next_poll_at = world.now() + POLL_INTERVAL;
-        let found = core.metrics(Moment(0)).damage_found;
+        let metrics = core.metrics(Moment(0));
+        let found = metrics.damage_found + metrics.harmless_damage;
         ensure(found == 0, "a sound disk is not called damaged", || {
             format!("it reports {found} damaged places")
         })
