@@ -1,11 +1,11 @@
 //! Splitting groups. Group 10 starts with the keys 1 and 9, and gives the keys from 5 on to group 11.
 
 use logdrive::api::GroupOperation::Remove;
-use logdrive::api::{Busy, Error, GroupOperation, ReadPolicy};
+use logdrive::api::{Busy, DiskSettings, Error, GroupOperation, ReadPolicy};
 use logdrive::core::Event;
 use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, MembershipChange, Moment, NodeId, SessionOp};
-use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
+use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, replica_slot, split};
 use logdrive_testkit::simulated::{Answer, Cluster, MS, Setup, Simulated, ms};
 use logdrive_testkit_base::sweep::is_full;
 
@@ -498,4 +498,27 @@ fn split_cancellation_seen_only_in_recovery_leaves_no_child() {
     cluster.start_each(1..=3);
     assert!(cluster.settle_group(11).is_empty());
     assert_eq!(cluster.count(10, 9), Ok(1));
+}
+
+/// The leader ends its transfer without a word. A reception that stayed would keep the replica from moving to another core.
+#[test]
+fn child_that_is_seeded_late_drops_the_snapshot_that_it_was_offered() {
+    let mut cluster = Cluster::with_group(Setup { on_disk: Some(DiskSettings::default()), ..dynamic(3) });
+    cluster.workers(3).stalled.insert(10);
+    let version = cluster.setup.frame_version;
+    cluster.tamper = Some(Box::new(move |_, _, frame| {
+        let has_part = FrameView::parse(&frame, version).unwrap().snapshot_parts().next().is_some();
+        if has_part { Vec::new() } else { vec![frame] }
+    }));
+    let receives = |cluster: &mut Cluster| {
+        let core = cluster.core(3);
+        replica_slot(core, 11).is_some_and(|slot| !core.transfer_status(slot).is_empty())
+    };
+    cluster.begin(1, 10, split(11, 5));
+    cluster.run_until(ms(20_000), receives);
+    cluster.workers(3).stalled.clear();
+    assert_split(&mut cluster);
+    assert!(receives(&mut cluster), "the child has caught up from its log");
+    cluster.run_for(200 * cluster.setup.settings.shard.heartbeat_interval);
+    assert!(!receives(&mut cluster));
 }

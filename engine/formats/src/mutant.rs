@@ -48,6 +48,10 @@ pub const SNAPSHOT_BEFORE_LOG: Mutant = Mutant("snapshot_before_log");
 pub(crate) const BUNDLE_UNSYNCED: Mutant = Mutant("bundle_unsynced");
 /// The snapshots in a bundle count as durable before its name is.
 pub(crate) const BUNDLE_NAME_UNSYNCED: Mutant = Mutant("bundle_name_unsynced");
+/// A snapshot that is aborted while its file is closed closes it again, and with that another file.
+pub(crate) const CLOSED_TWICE: Mutant = Mutant("closed_twice");
+/// A reception that its sender has dropped stays for minutes, although the replica has caught up.
+pub const RECEPTION_LINGERS: Mutant = Mutant("reception_lingers");
 /// The group is not notified of entries that the log has lost.
 pub const LOSS_UNNOTICED: Mutant = Mutant("loss_unnoticed");
 /// A removed member that discards its log also forgets its term and vote.

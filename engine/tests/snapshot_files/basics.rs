@@ -122,6 +122,22 @@ fn an_aborted_write_leaves_nothing() {
     panic!("30 polls were not enough to write a file");
 }
 
+/// The read may get the id of the file that the write has just closed.
+#[test]
+fn aborted_write_leaves_other_open_files_alone() {
+    for (seed, polls) in (1..=20).flat_map(|seed| (0..30).map(move |polls| (seed, polls))) {
+        let mut bench = Bench::open(sim(seed), settings());
+        let other = bench.write(meta(2, 10), &state(2, 10, 60_000)).unwrap();
+        let write = bench.store.begin_write(meta(1, 20), 0).unwrap();
+        bench.feed(write, &state(1, 20, 9000));
+        let _ = bench.store.finish(write);
+        (0..polls).for_each(|_| bench.poll());
+        let _ = bench.store.abort(write);
+        let read = bench.read(other).map(|(_, state)| state.len());
+        assert_eq!((read, bench.store.stats().damaged), (Ok(60_000), 0), "seed {seed}, {polls} polls");
+    }
+}
+
 #[test]
 fn rate_limit_is_enforced_and_store_reports_resume_time() {
     let limited = SnapshotFileSettings { snapshot_bytes_per_s: 1_000_000, ..settings() };

@@ -1,6 +1,8 @@
 //! A reception interrupted by a restart resumes in the next process.
 
-use logdrive::snapshot::{Received, SnapshotFileSettings, SnapshotId, SnapshotStore, StoreEvent, WriteId};
+use logdrive::snapshot::{
+    BeginError, Received, SnapshotFileSettings, SnapshotId, SnapshotStore, StoreEvent, WriteId,
+};
 use logdrive_shard::{GroupId, Random};
 use logdrive_wal::{SimDevice, SimDisk};
 
@@ -129,6 +131,18 @@ fn clean_shutdown_keeps_partial_file_and_abort_deletes_it() {
     bench.store.abort(write).unwrap();
     bench.settle();
     assert_eq!(device.list(), []);
+}
+
+#[test]
+fn aborted_reception_removes_its_file_before_the_next_begins() {
+    let (id, header, chunks) = sent(10);
+    let (mut bench, _) = begun(&chunks, &header, id, 5);
+    let (write, _) = resume(&mut bench, &header);
+    bench.store.abort(write).unwrap();
+    let again = bench.store.begin_receive(&header, 0);
+    assert!(matches!(again, Err(BeginError::TooMany { .. })), "{again:?}");
+    bench.settle();
+    assert_eq!(resume(&mut bench, &header).1, 0);
 }
 
 #[test]

@@ -157,8 +157,8 @@ impl SimDisk {
             (None, OpenMode::CreateNew) => device.create(&name),
             (None, _) => return Err(libc::ENOENT),
         };
-        let id = self.next_file;
-        self.next_file += 1;
+        // The lowest free id, as on a real disk. So an id that is used after its close hits another file.
+        let id = (0..).zip(self.files.keys()).take_while(|(id, used)| id == *used).count() as u32;
         self.files.insert(id, Handle { inode, name, writable: mode != OpenMode::ReadOnly });
         let len = device.inodes.get(&inode).map_or(0, |f| f.len);
         Ok(Done::Opened { file: FileId(id), len })

@@ -13,6 +13,7 @@ use super::format::{HEADER_BYTES, SnapshotHeader, open};
 use super::io::{DiskQueue, Purpose, WriteRange};
 use super::names::FileKey;
 use super::reception::Reception;
+use crate::mutant;
 
 /// The maximum number of full, unwritten chunks per file. One compressed block may be added on top.
 pub(super) const CHUNKS_QUEUED_MAX: usize = 4;
@@ -140,6 +141,10 @@ impl Output {
             Op::Write { offset, len, .. } => WriteRange { offset, len },
             _ => WriteRange::default(),
         };
+        if matches!(op, Op::Close { .. }) && !mutant::CLOSED_TWICE.on() {
+            // Another file may get this id at once, even if the close fails or the write is aborted meanwhile.
+            self.file = None;
+        }
         self.in_flight += 1;
         io.submit(Purpose::Output { output: self.number, place }, op);
     }
@@ -183,8 +188,7 @@ impl Output {
     /// Handles a completion. For a write, `place` is the range that it should have covered.
     pub(super) fn on_completion(&mut self, io: &mut DiskQueue, completion: Completion, place: WriteRange) {
         self.in_flight -= 1;
-        if matches!(self.stage, Stage::Closing | Stage::CleanClose) {
-            // Even if the close failed, the descriptor may already have been reused.
+        if mutant::CLOSED_TWICE.on() && matches!(self.stage, Stage::Closing | Stage::CleanClose) {
             self.file = None;
         }
         if let Some(buffer) = completion.buffer {

@@ -49,8 +49,9 @@ impl<D: Disk> SnapshotStore<D> {
             return Err(BeginError::Header(field));
         }
         self.check_receives()?;
-        // The disk keeps no order, so that removal could take the new file.
-        if self.io.is_removing(&key.name()) || self.io.is_removing(&key.partial()) {
+        // The disk keeps no order, so that removal could take the new file. A failed reception has yet to remove its files.
+        let is_failing = self.outputs.values().any(|output| output.key == key);
+        if is_failing || self.io.is_removing(&key.name()) || self.io.is_removing(&key.partial()) {
             return Err(BeginError::TooMany {
                 what: "removals of this snapshot",
                 under_way: 1,

@@ -17,6 +17,7 @@ use crate::activities::store::restore::is_store_busy;
 use crate::api::{CoreSettings, Error};
 use crate::consensus::copies::{awaited_child, is_copy, note_heir_wait, note_lag};
 use crate::ids::Slot;
+use crate::mutant;
 use crate::owners::snapshots::Snapshots;
 use crate::owners::snapshots::status::{TransferStatus, TransferStep};
 use crate::owners::snapshots::transfers::{FilePosition, Receiving, StrayAnswer};
@@ -157,8 +158,11 @@ impl ReceiveHandler<'_> {
             Ok(Offered::Unneeded) => SnapshotVerdict::Unneeded,
             Ok(Offered::Refused) => SnapshotVerdict::Refused,
             Err(BeginError::LogFull) => SnapshotVerdict::NoRoom,
-            Err(BeginError::TooMany { .. }) => {
-                self.make_room_for_receptions();
+            Err(BeginError::TooMany { what, .. }) => {
+                // Ending another reception does not help one that waits for its old files to go.
+                if what == "receptions" {
+                    self.make_room_for_receptions();
+                }
                 SnapshotVerdict::Busy
             }
             Err(error) => {
@@ -223,15 +227,14 @@ impl ReceiveHandler<'_> {
         {
             send_answer(self.parts, slot, link, connection, &answer);
         }
-        let (now, give_up) = (self.parts.now, heartbeats(&self.parts.config, GIVE_UP_AFTER));
         let mut at = 0;
         while at < self.snapshots.transfers.receiving.len() {
-            let receiving = &mut self.snapshots.transfers.receiving[at];
-            if now.since(receiving.heard) >= give_up {
+            if self.is_abandoned(at) {
                 let given_up = self.snapshots.transfers.receiving.swap_remove(at);
                 abort_reception(self.snapshots, &given_up);
                 continue;
             }
+            let receiving = &mut self.snapshots.transfers.receiving[at];
             at += 1;
             if std::mem::take(&mut receiving.wants_answer) {
                 let (slot, link, connection) = (receiving.slot, receiving.link, receiving.connection);
@@ -239,6 +242,20 @@ impl ReceiveHandler<'_> {
                 send_answer(self.parts, slot, link, connection, &answer);
             }
         }
+    }
+
+    /// A leader drops a transfer without a word once the replica has caught up in another way, as a split's child may. The reception would
+    /// keep the replica on its core, so it ends sooner than one that could be resumed.
+    fn is_abandoned(&mut self, at: usize) -> bool {
+        let Receiving { slot, term, heard, ref header, .. } = self.snapshots.transfers.receiving[at];
+        let is_silent_for = |count| self.parts.now.since(heard) >= heartbeats(&self.parts.config, count);
+        if is_silent_for(GIVE_UP_AFTER) {
+            return true;
+        } else if !is_silent_for(IDLE_AFTER) || header.index > self.parts.groups[slot].applied {
+            return false;
+        }
+        let header = header.clone();
+        !self.install_handler().is_useful(slot, term, &header) && !mutant::RECEPTION_LINGERS.on()
     }
 
     fn answer_of(&self, at: usize) -> SnapshotAnswer {
@@ -395,7 +412,10 @@ fn send_answer(parts: &mut Parts, slot: u32, link: usize, connection: u32, answe
 pub(super) fn next_of_reception(config: &ShardConfig, now: Moment, receiving: &Receiving) -> Moment {
     match receiving.wants_answer {
         true => now,
-        false => receiving.heard.after(heartbeats(config, GIVE_UP_AFTER)),
+        false => receiving
+            .heard
+            .after(heartbeats(config, GIVE_UP_AFTER))
+            .min(now.after(heartbeats(config, IDLE_AFTER))),
     }
 }
 
