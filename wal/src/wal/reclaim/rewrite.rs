@@ -20,6 +20,8 @@ const PIECES_PER_TURN: u32 = 4;
 const STREAMS_PER_TURN: u32 = 64;
 /// The rate limiter's maximum burst, as a duration at the full rate.
 const BURST_NANOS: u64 = 10_000_000;
+/// The least size of a batch of copies. Padding can double what smaller ones take, so that a round uses as much room as it frees.
+const COPY_BATCH_BYTES: u64 = 32 << 10;
 
 /// The maximum number of queued [`Wal::rewrite`] requests.
 const ORDERS_MAX: usize = 1024;
@@ -362,6 +364,16 @@ impl<D: Disk> Wal<D> {
         self.reclaim.rewriter.allowance = self.reclaim.rewriter.allowance.saturating_sub(bytes as i64);
         self.stats.rewritten_bytes += bytes;
         Some(true)
+    }
+
+    /// Puts an entry's copy into the open batch, or into a new one that has room for more of them.
+    pub(super) fn put_copy(&mut self, record: &RecordHeader, payload: &[u8]) -> Lsn {
+        if !self.open.as_ref().is_some_and(|batch| batch.fits(payload.len())) {
+            // A batch that does not fit wastes the rest of its segment, and reclaim's room allows for a quarter of one.
+            let quarter = self.segments.batch_bytes_max() as u64 / 4;
+            self.next_batch(payload.len(), COPY_BATCH_BYTES.min(quarter / BLOCK * BLOCK) as usize);
+        }
+        self.put(record, payload).0
     }
 
     /// Writes the entries just read, if the rate limit and space allow.
