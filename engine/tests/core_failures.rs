@@ -406,3 +406,16 @@ fn exhausted_reserve_acknowledges_nothing_until_budget_grows() {
     cluster.replicate(1, b"again");
     assert_eq!(cluster.core(1).journal().entries[0].len(), written + 1);
 }
+
+/// Operations wait for a node that is heard, and the catalog counts it as up.
+#[test]
+fn peer_that_freezes_before_its_first_pulse_is_not_heard_for_good() {
+    let mut cluster = Cluster::elected(Setup::default());
+    cluster.hold_between(3, &[1, 2]);
+    cluster.connect(1, 3);
+    assert!(cluster.core(1).hears(NodeId(3)));
+    cluster.run_for(ms(5_000));
+    assert!(!cluster.core(1).hears(NodeId(3)));
+    cluster.unhold_between(3, &[1, 2]);
+    cluster.run_until(ms(5_000), |cluster| cluster.core(1).hears(NodeId(3)));
+}

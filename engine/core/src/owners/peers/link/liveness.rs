@@ -156,6 +156,7 @@ impl Link {
         let PulseStatus { healthy, full, drained, durable_end, promise, grant, is_grant_short } = news;
         self.informed.clear();
         self.pulse_seq = seq;
+        self.first_pulse_at.get_or_insert(now);
         self.received_since_pulse = 0;
         // Snapshot data is sent after this frame, so the echo does not acknowledge it.
         let queued = self.builder.bytes() as u64;
@@ -300,9 +301,11 @@ impl Link {
             && within(self.echoed_sent_at, self.limits.timeout * timeouts)
     }
 
-    /// Whether the link is up and the peer, healthy or not, has not gone silent.
+    /// Whether the link is up and the peer, healthy or not, has not gone silent. One that freezes before its first pulse counts as silent
+    /// from ours.
     pub(crate) fn is_heard(&self, now: Moment) -> bool {
-        self.up && self.heard_at().is_none_or(|at| now.since(at) < self.limits.timeout + self.grace(now))
+        let since = self.heard_at().or(self.first_pulse_at);
+        self.up && since.is_none_or(|at| now.since(at) < self.limits.timeout + self.grace(now))
     }
 
     /// When the peer was last heard on this connection, if at all.

@@ -196,6 +196,8 @@ pub(crate) struct Link {
     heard_at: Moment,
     /// The first reading of the clock after that. `heard_at` is the one before, which is old if this core's last turn was long.
     noticed_at: Moment,
+    /// When this core sent its first pulse on the connection.
+    first_pulse_at: Option<Moment>,
     peer_healthy: bool,
     /// Its log is nearly full.
     pub(super) peer_full: bool,
@@ -279,6 +281,7 @@ impl Link {
             wants_echo: false,
             wants_answer: false,
             heard_at: Moment(0),
+            first_pulse_at: None,
             noticed_at: Moment(0),
             peer_healthy: false,
             peer_full: false,
@@ -347,7 +350,7 @@ impl Link {
         self.exceeds_reserve.clear();
         self.has_claim.clear();
         self.waits_for_frame = false;
-        self.pulse_seq = 0;
+        (self.pulse_seq, self.first_pulse_at) = (0, None);
         self.pulses = [SentPulse::default(); PULSES];
         self.received_seq = 0;
         self.seen = 0;
