@@ -17,6 +17,7 @@ use crate::consensus::schedule::{after_elections, poll_dynamic_soon};
 use crate::ids::{CoreId, GROUP_ID_MAX};
 use crate::mutant;
 use crate::owners::lifecycle::forgetting::Retention;
+use crate::owners::snapshots::Snapshots;
 use crate::parts::Parts;
 use crate::wire::ended::{BLOCK_IDS, BlockReport, IdBits, LEVEL_WITH_ENDED_IDS, block_of};
 use crate::wire::groups::GroupMessage;
@@ -47,7 +48,7 @@ impl LifecycleHandler<'_> {
             state.whole_since = None;
         } else if state.next_round <= parts.now {
             state.next_round = after_elections(&parts.config, parts.now, ROUND_ELECTIONS);
-            let next = end_round(parts);
+            let next = end_round(parts, self.snapshots);
             begin_round(parts, next);
         }
     }
@@ -203,7 +204,7 @@ pub(crate) fn on_block_report(
 }
 
 /// Acts on the blocks for which all nodes have answered. Returns where the next round begins.
-fn end_round(parts: &mut Parts) -> GroupId {
+fn end_round(parts: &mut Parts, snapshots: &mut Snapshots) -> GroupId {
     let (mut next, mut dropped, mut examined) = (GroupId(0), 0, 0);
     for (block, mut reports) in std::mem::take(&mut parts.dynamic.forgetting.reports) {
         if examined >= EXAMINED_MAX {
@@ -230,7 +231,7 @@ fn end_round(parts: &mut Parts) -> GroupId {
             } else {
                 ended.insert(group);
                 let is_known = reports.values().all(has_bit) || mutant::FORGETS_ALONE.on();
-                if is_known && dropped < DROPPED_MAX && drop_records(parts, group) {
+                if is_known && dropped < DROPPED_MAX && drop_records(parts, snapshots, group) {
                     dropped += 1;
                 }
             }
@@ -248,7 +249,7 @@ fn end_round(parts: &mut Parts) -> GroupId {
 }
 
 /// Returns false if that has to wait.
-fn drop_records(parts: &mut Parts, group: GroupId) -> bool {
+fn drop_records(parts: &mut Parts, snapshots: &mut Snapshots, group: GroupId) -> bool {
     // A start needs the bit in this log, to know files and rows that were not deleted.
     let is_dropped = parts.log.ended_ids.contains(group)
         && !parts.dynamic.forgetting.unpublished.contains_key(&block_of(group))
@@ -256,6 +257,9 @@ fn drop_records(parts: &mut Parts, group: GroupId) -> bool {
         && !parts.rehoming.leftovers.iter().any(|leftover| leftover.group == group)
         && parts.log.forget_group(&parts.groups, group);
     if is_dropped {
+        // A start keeps a snapshot that became durable before the replica's first record, since members may restore that.
+        snapshots.store.forget(group, u32::MAX);
+        snapshots.more = true;
         parts.groups.table_mut().forget(group);
         parts.dynamic.registry.forget(group);
         parts.dynamic.forgetting.due.remove(&group);
