@@ -243,6 +243,21 @@ fn seeds_with_merges_reach_their_cases() {
             "--seed 15 --ticks 2000 --nodes 3 --cores 1 --merges --levels 8 --only-faults none",
             &["guests set aside for keys below their heir"],
         ),
+        // A child's snapshot is durable before its first record, and the group ends while that node is down. This case has no mark of its own.
+        (
+            "--seed 17991036120067 --profile disk --ticks 3000 --dynamic-groups --machine kv --merges --links-on-demand --long-tasks --comparisons --regions --forgetting --levels 8",
+            &[],
+        ),
+        // A node that is to get a copy freezes before its first pulse.
+        (
+            "--seed 17991036120266 --profile network --ticks 3000 --dynamic-groups --machine kv --merges --backups --long-tasks --regions --catalog --levels 7",
+            &["healed with a node frozen"],
+        ),
+        // A power loss takes the store back before a merge, and the absorbed group's store before its last entry.
+        (
+            "--seed 17991043561743 --profile membership --ticks 3000 --dynamic-groups --on-disk --merges --backups --bursts --levels 7",
+            &["starts with the log of a retired replica"],
+        ),
         // A group absorbs one of another core.
         (
             "--seed 66201192 --profile default --ticks 1000 --merges --links-on-demand --levels 7",

@@ -412,6 +412,11 @@ impl Observer for Durability {
             if snapshot > LogIndex(0) && now.last == snapshot {
                 continue;
             }
+            // A retired replica starts once more, without a number, if the store has yet to hand its rows over.
+            if !member.has_replica && !core.replica(slot).0.is_some() && member.has_buried(now.last) {
+                world.mark("starts with the log of a retired replica", true);
+                continue;
+            }
             let (last, term) = (member.last(), member.term());
             let here = core.term_at(slot, last);
             let same = now.last == last && member.entry(last).is_none_or(|entry| Some(entry.term) == here);

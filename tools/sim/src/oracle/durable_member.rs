@@ -127,6 +127,11 @@ impl DurableMember {
         self.last() == LogIndex(0) && index <= self.buried_last
     }
 
+    /// Whether the previous replica's log ended at this index, and nothing has been appended since.
+    pub(super) fn has_buried(&self, last: LogIndex) -> bool {
+        self.entries.is_empty() && last > LogIndex(0) && last == self.buried_last
+    }
+
     /// Records the newest durable snapshot.
     pub(super) fn has_snapshot(&mut self, index: LogIndex) {
         self.snapshot = index.0;

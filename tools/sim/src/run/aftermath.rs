@@ -238,7 +238,8 @@ pub(super) fn check_owners(
     let mut owners = BTreeMap::<GroupId, u16>::new();
     let mut excused = BTreeMap::<GroupId, u16>::new();
     let ids = world.cluster.directory.ids().filter(|group| world.setup.shape.is_dynamic && *group != CATALOG);
-    for group in ids.collect::<Vec<_>>() {
+    // Asking takes time, in which a leader may hand its group over. It can still name the keys.
+    for (group, leader) in ids.map(|group| (group, world.leader_of(group))).collect::<Vec<_>>() {
         let record = &world.cluster.directory[group];
         let root = record.root;
         let has_merged = record.successor.is_some() && held.contains(&group);
@@ -256,7 +257,7 @@ pub(super) fn check_owners(
         let leaders = replicas.filter(|(core, slot)| core.is_leader(*slot)).count();
         ensure(leaders <= 1, "one group lives under an id", String::new)
             .map_err(|broken| broken.in_group(group))?;
-        let Some(leader) = world.leader_of(group) else { continue };
+        let Some(leader) = leader else { continue };
         let Some(keys) = keys_of(world, leader, group)? else { continue };
         let mut first_keys = world.cluster.directory[group].keys.clone().filter(|key| *key < KEYS as u32);
         world.mark(

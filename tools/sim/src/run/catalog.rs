@@ -1,6 +1,9 @@
 //! What the catalog must achieve in a healed cluster.
 
+use std::collections::BTreeMap;
+
 use logdrive_catalog::{Catalog, Change, Hold, Phase};
+use logdrive_shard::GroupId;
 
 use super::event_loop::run_for;
 use super::liveness::settle;
@@ -38,10 +41,13 @@ pub(super) fn catalog_catches_up(world: &mut World) -> CheckResult {
         return Ok(());
     }
     let limit = world.setup.longest_heal() + if has_lost_node { 2 * STALL_MAX } else { 0 };
-    let (end, mut has_paused) = (world.now() + limit, false);
+    let (mut end, mut has_paused, mut leads) = (world.now() + limit, false, BTreeMap::new());
     loop {
         let why = match read_catalog(world)? {
             Some(catalog) => {
+                if has_slow_merge_advanced(world, &catalog, &mut leads) {
+                    end = world.now() + limit;
+                }
                 match why_outdated(world, &catalog).or_else(|| why_pending(world, CATALOG, &catalog)) {
                     Some(why) => why,
                     None => break count_operations(world, &catalog),
@@ -56,6 +62,33 @@ pub(super) fn catalog_catches_up(world: &mut World) -> CheckResult {
         }
     }
     settle(world, limit)
+}
+
+/// Under a tight limit on uncommitted entries, a merge fills the lower group's log for minutes. Returns whether one has gained a whole
+/// batch on the upper group's lead, which `leads` keeps by operation.
+fn has_slow_merge_advanced(world: &World, catalog: &Catalog, leads: &mut BTreeMap<u64, u64>) -> bool {
+    const BATCH_ENTRIES: u64 = 1024;
+    if u64::from(world.setup.settings.shard.uncommitted_entries_max) >= BATCH_ENTRIES {
+        return false;
+    }
+    let last = |id: u64| {
+        let group = Some(GroupId(id)).filter(|it| world.cluster.directory.contains(*it))?;
+        let (core, slot) = world.replica(world.leader_of(group)?, group)?;
+        Some(core.group_status(slot).raft.last.0)
+    };
+    let mut has_advanced = false;
+    for operation in catalog.under_way() {
+        if let Change::Merge { group, upper } = operation.change
+            && let (Some(left), Some(right)) = (last(group), last(upper))
+        {
+            let lead = right.saturating_sub(left);
+            let known = leads.entry(operation.id).or_insert(lead);
+            if lead + BATCH_ENTRIES <= *known {
+                (*known, has_advanced) = (lead, true);
+            }
+        }
+    }
+    has_advanced
 }
 
 /// Lets [`POLL_INTERVAL`] pass, and reads the catalog at its end.
