@@ -270,6 +270,11 @@ fn seeds_with_merges_reach_their_cases() {
 #[ignore = "long"]
 fn catalog_goes_on_after_a_recovery() {
     reach(&[
+        // A leader hands its group over while the owners of the keys are checked. This case has no mark of its own.
+        (
+            "--seed 17991043561076 --profile network --ticks 3000 --dynamic-groups --merges --auto-timing --programs --backups --recover --comparisons --catalog --levels 8",
+            &["groups recovered"],
+        ),
         // A merged group stays for a feed while the operator asks for its slots.
         (
             "--seed 94014836 --profile network --ticks 3000 --dynamic-groups --on-disk --machine kv --merges --programs --recover --comparisons --catalog --levels 8",

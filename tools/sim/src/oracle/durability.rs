@@ -413,14 +413,13 @@ impl Observer for Durability {
                 continue;
             }
             // A retired replica starts once more, without a number, if the store has yet to hand its rows over.
-            if !member.has_replica && !core.replica(slot).0.is_some() && member.has_buried(now.last) {
-                world.mark("starts with the log of a retired replica", true);
-                continue;
-            }
+            let is_retired = !member.has_replica && !core.replica(slot).0.is_some();
+            let is_remnant = world.plan().is_on_disk() && is_retired && member.has_buried(now.last);
+            world.mark("starts with the log of a retired replica", is_remnant);
             let (last, term) = (member.last(), member.term());
             let here = core.term_at(slot, last);
             let same = now.last == last && member.entry(last).is_none_or(|entry| Some(entry.term) == here);
-            ensure(same || member.in_doubt, "recovery returns exactly the durable log", || {
+            ensure(same || is_remnant || member.in_doubt, "recovery returns exactly the durable log", || {
                 format!("recovered index {} of term {here:?}; durable state: {member:?}", now.last)
             })
             .and_then(|()| {

@@ -257,7 +257,7 @@ pub(super) fn check_owners(
         let leaders = replicas.filter(|(core, slot)| core.is_leader(*slot)).count();
         ensure(leaders <= 1, "one group lives under an id", String::new)
             .map_err(|broken| broken.in_group(group))?;
-        let Some(leader) = leader else { continue };
+        let Some(leader) = leader.or(world.leader_of(group)) else { continue };
         let Some(keys) = keys_of(world, leader, group)? else { continue };
         let mut first_keys = world.cluster.directory[group].keys.clone().filter(|key| *key < KEYS as u32);
         world.mark(

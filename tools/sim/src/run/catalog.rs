@@ -41,7 +41,8 @@ pub(super) fn catalog_catches_up(world: &mut World) -> CheckResult {
         return Ok(());
     }
     let limit = world.setup.longest_heal() + if has_lost_node { 2 * STALL_MAX } else { 0 };
-    let (mut end, mut has_paused, mut leads) = (world.now() + limit, false, BTreeMap::new());
+    let began = world.now();
+    let (mut end, mut has_paused, mut leads) = (began + limit, false, BTreeMap::new());
     loop {
         let why = match read_catalog(world)? {
             Some(catalog) => {
@@ -57,7 +58,7 @@ pub(super) fn catalog_catches_up(world: &mut World) -> CheckResult {
         };
         has_paused |= waits(world, CATALOG).iter().flatten().any(|wait| wait.hold == Hold::Failure);
         if world.now() >= end + if has_paused { PAUSES_MAX } else { 0 } {
-            let what = format!("after {} ms: {why}", limit / MILLISECOND);
+            let what = format!("after {} ms: {why}", (world.now() - began) / MILLISECOND);
             return Err(Violation::new("the catalog comes to match the groups", what).in_group(CATALOG));
         }
     }
