@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use logdrive_shard::{
-    GroupId, Intent, LONG_ARGUMENT_BYTES_MAX, LogEnd, LogIndex, MEMBERS_MAX, Membership, NodeId,
-    ReplicaNumber, VOTERS_MAX,
+    GroupId, Intent, LogEnd, LogIndex, MEMBERS_MAX, Membership, NodeId, ReplicaNumber, VOTERS_MAX,
 };
 
+use super::arguments::Arguments;
 use super::aside;
 use super::families::{Families, has_cut};
 use super::merges::Merges;
@@ -127,6 +127,7 @@ pub(super) fn decide<'a>(
     });
     let merges = Merges::new(census, healthy, &spans, choose);
     let families = Families::new(census, &merges);
+    let arguments = Arguments::new(census, &spans, &merges, options);
     let mut decision = Decision::default();
     let mut stateless = Vec::new();
     for (key, survivors) in &census.groups {
@@ -169,11 +170,12 @@ pub(super) fn decide<'a>(
         match chosen.or(empty) {
             Some(chosen) => {
                 let may_overlap = &mut decision.plan.may_overlap;
-                let mut cuts = families.missed_splits(key, chosen, options, may_overlap)?;
+                let mut cuts =
+                    families.missed_splits(key, chosen, &arguments, &options.give_up, may_overlap)?;
                 let inside = chosen
                     .span()
                     .and_then(|span| spans.lowest_inside(key, span, |upper| !merges.is_absorbed(upper.0)));
-                trim(chosen, inside, options, &mut cuts, may_overlap);
+                trim(chosen, inside, &arguments, &mut cuts, may_overlap);
                 let taken: Vec<_> =
                     rivals(census, key).flat_map(|rival| rival.1).map(Survivor::node).collect();
                 let free: Vec<_> = nodes.iter().copied().filter(|node| !taken.contains(node)).collect();
@@ -185,6 +187,7 @@ pub(super) fn decide<'a>(
             None => {}
         }
     }
+    arguments.refuse_overlaps(&decision.plan.may_overlap)?;
     decision.plan.groups = decision.choices.iter().map(Choice::describe).collect();
     let replaced =
         decision.choices.iter().flat_map(|it| aside::at_risk(it.chosen, it.survivors, !it.cuts.is_empty()));
@@ -273,7 +276,7 @@ fn dismissed<'a>(
 fn trim(
     chosen: &Survivor,
     upper: Option<&GroupKey>,
-    options: &RecoverOptions,
+    arguments: &Arguments<'_>,
     cuts: &mut Vec<(GroupId, Vec<u8>)>,
     may_overlap: &mut Vec<(GroupId, GroupId)>,
 ) {
@@ -288,9 +291,7 @@ fn trim(
     {
         return;
     }
-    match (options.split_argument)(pair.0, upper, origin.argument_crc)
-        .filter(|it| it.len() <= LONG_ARGUMENT_BYTES_MAX)
-    {
+    match arguments.find(chosen, upper, origin.argument_crc) {
         Some(argument) => cuts.push((upper, argument)),
         None => may_overlap.push(pair),
     }

@@ -322,6 +322,50 @@ fn set_aside(plan: &RecoveryPlan) -> Vec<(u64, u32)> {
     plan.set_aside.iter().map(|state| (state.group.0, state.node.0)).collect()
 }
 
+/// The cuts in group 1, which has all keys, beside groups whose parent left no trace. The program cannot read those.
+fn cuts_beside(orphans: Vec<Survivor>, options: &RecoverOptions) -> Result<Vec<GroupId>, RecoverError> {
+    let keys = [GRANDCHILD, ABSORBER].map(|orphan| child_key(orphan, CHILD, LogIndex(50)));
+    let mut groups = vec![((PARENT, Vec::new()), vec![holding(1, 10, "", None)])];
+    groups.extend(keys.into_iter().zip(orphans).map(|(key, orphan)| (key, vec![orphan])));
+    let mut planned = plan(groups, options)?;
+    assert_eq!(planned.may_overlap, []);
+    Ok(planned.groups.remove(0).cuts)
+}
+
+fn cutting_at_keys() -> RecoverOptions {
+    RecoverOptions { cut_at: Some(Box::new(|_, _, key| Some(key.to_vec()))), ..RecoverOptions::new(&[]) }
+}
+
+#[test]
+fn first_key_of_a_survivor_supplies_the_argument() {
+    // Only "m" matches the checksum.
+    for (start, options) in [("m", RecoverOptions::new(&[])), ("t", cutting_at_keys())] {
+        assert_eq!(cuts_beside(vec![holding(2, 60, start, None)], &options).unwrap(), [GRANDCHILD]);
+    }
+    let (parent, child) = (holding(1, 10, "", None), holding(2, 30, "t", None));
+    assert!(matches!(
+        plan_split(parent, child, &RecoverOptions::new(&[])),
+        Err(RecoverError::UnknownSplit { .. })
+    ));
+}
+
+#[test]
+fn orphan_with_unknown_keys_must_be_placed_or_given_up() {
+    let mut broken = survivor(2, &[(2, 60)], None);
+    broken.report.problem = Some("its store is damaged".into());
+    let mut options = cutting_at_keys();
+    let refused = cuts_beside(vec![broken.clone()], &options);
+    assert!(matches!(refused, Err(RecoverError::UnknownSplit { parent: PARENT, child: GRANDCHILD, .. })));
+
+    let span = Span { start: "g".into(), end: Some("m".into()), next: GRANDCHILD.0, are_slots: false };
+    let mut below = holding(2, 60, "", None);
+    below.details.held = Held::Keys(span);
+    assert_eq!(cuts_beside(vec![broken.clone(), below], &options).unwrap(), [GRANDCHILD, ABSORBER]);
+
+    options.give_up = vec![GRANDCHILD];
+    assert_eq!(cuts_beside(vec![broken], &options).unwrap(), []);
+}
+
 #[test]
 fn stale_state_with_other_keys_is_set_aside() {
     for (end, expected) in [(None, vec![(1, 2)]), (Some("m"), vec![]), (Some("g"), vec![])] {

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logdrive_shard::{GroupId, Intent, LONG_ARGUMENT_BYTES_MAX, LogIndex};
+use logdrive_shard::{GroupId, Intent, LogIndex};
 
+use super::arguments::Arguments;
 use super::merges::Merges;
 use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of, root_of};
-use super::types::{RecoverError, RecoverOptions};
+use super::types::RecoverError;
 use crate::mutant;
 use crate::wire::groups::Parent;
 
@@ -127,14 +128,12 @@ impl<'a> Families<'a> {
         &self,
         key: &GroupKey,
         chosen: &Survivor,
-        options: &RecoverOptions,
+        arguments: &Arguments<'_>,
+        given_up: &[GroupId],
         may_overlap: &mut Vec<(GroupId, GroupId)>,
     ) -> Result<Vec<(GroupId, Vec<u8>)>, RecoverError> {
         let (group, own, mut cuts) = (key.0, (key, chosen), Vec::new());
-        let ask = |child, crc| {
-            (options.split_argument)(group, child, crc)
-                .filter(|argument| argument.len() <= LONG_ARGUMENT_BYTES_MAX)
-        };
+        let ask = |child, crc| arguments.find(chosen, child, crc);
         for &(parent, key) in self.children_of(group) {
             if has_cut(chosen, parent.index) || mutant::RECOVERS_UNCUT.on() {
                 continue;
@@ -158,7 +157,7 @@ impl<'a> Families<'a> {
                 continue;
             }
             let heirs = self.heirs((parent, key));
-            let (found, unknown) = self.cuts_past_ends(own, heirs, &options.give_up, may_overlap, ask);
+            let (found, unknown) = self.cuts_past_ends(own, heirs, given_up, may_overlap, ask);
             if let Some((child, crc)) = unknown.into_iter().next() {
                 return Err(RecoverError::UnknownSplit { parent: group, child, crc });
             }
@@ -170,10 +169,11 @@ impl<'a> Families<'a> {
             orphan.0.root == root && chosen.commit().index < orphan.0.index && orphan.1 != key
         };
         // Most groups of an old cluster have outlived their parents. If the survivor names its keys, they show what it has missed.
-        let is_shown =
-            |orphan: &&(Parent, &GroupKey)| chosen.span().is_some() && self.outlived.contains(orphan.1);
+        let is_shown = |orphan: &&(Parent, &GroupKey)| {
+            arguments.is_shown(chosen, orphan.1.0, self.outlived.contains(orphan.1))
+        };
         let orphans = self.orphans.iter().filter(|it| may_predate(it) && !is_shown(it)).copied().collect();
-        let (found, unknown) = self.cuts_past_ends(own, orphans, &options.give_up, may_overlap, ask);
+        let (found, unknown) = self.cuts_past_ends(own, orphans, given_up, may_overlap, ask);
         cuts.extend(found);
         may_overlap.extend(unknown.into_keys().map(|orphan| (group, orphan)));
         cuts.sort_unstable();

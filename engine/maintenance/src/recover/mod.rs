@@ -9,6 +9,7 @@
 //! Steps 2 to 4 repeat until all groups commit, because applying a parent's log may give a child its state. The coordinator keeps
 //! nothing: after an interruption, the next run finds each group in one of these steps.
 
+mod arguments;
 mod aside;
 mod commits;
 mod decide;

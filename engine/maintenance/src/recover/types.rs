@@ -11,6 +11,9 @@ use crate::transport::TransportError;
 /// Finds the argument of a split, from the parent, the child and the argument's CRC-32C.
 pub type SplitArgument = Box<dyn Fn(GroupId, GroupId, u32) -> Option<Vec<u8>>>;
 
+/// Makes the argument that ends a parent at a key, from the parent, its first key and that key.
+type CutAt = Box<dyn Fn(GroupId, &[u8], &[u8]) -> Option<Vec<u8>>>;
+
 /// Options for [`plan_recovery`](super::plan_recovery) and [`recover`](super::recover).
 #[non_exhaustive]
 pub struct RecoverOptions {
@@ -28,7 +31,12 @@ pub struct RecoverOptions {
     /// absorbed its lower neighbour since, answer with where it begins now: the argument of its split would leave that data in both groups.
     /// For a child that was merged away, answers about its children and about the living group that has its data do as well, if that
     /// group was split off too.
+    ///
+    /// It is not asked if a survivor names the child's first key, and that key was the argument.
     pub split_argument: SplitArgument,
+    /// For a machine that names its keys. A plan is then refused if it may leave some in two groups.
+    #[doc(hidden)]
+    pub cut_at: Option<CutAt>,
     /// Goes on if a state of [`RecoveryPlan::set_aside`] has an obstacle, or cannot be written. Keys that only it has are then lost.
     pub deletes_unsaved: bool,
     /// An existing directory on this machine for [`RecoveryPlan::saved_entries`]. Without one, those entries are lost.
@@ -48,6 +56,7 @@ impl RecoverOptions {
             discard_lost_groups: false,
             give_up: Vec::new(),
             split_argument: Box::new(|_, _, _| None),
+            cut_at: None,
             deletes_unsaved: false,
             entries_dir: None,
             patience: Duration::from_secs(30),

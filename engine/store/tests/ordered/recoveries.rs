@@ -150,6 +150,19 @@ fn stopped_range_is_hindered_although_it_commits() {
 }
 
 #[test]
+fn missed_split_is_repeated_without_reading_its_child() {
+    let mut cluster = halves(3);
+    write(&mut cluster, 1, b"h", b"=old");
+    leave_behind(&mut cluster, &[3]);
+    cluster.must_operate(1, split(3, b'g'));
+    write(&mut cluster, 3, b"h", b"=new");
+    cluster.run_for(ms(10_000));
+    let options = lose(&mut cluster, &[1, 2]);
+    assert_eq!(attempt(&mut cluster, &options, None).unwrap().groups[0].cuts, [GroupId(3)]);
+    assert_eq!([read(&mut cluster, 1, b"a"), read(&mut cluster, 3, b"h")], [&b"kept"[..], b"new"]);
+}
+
+#[test]
 fn stopped_range_is_given_up_after_any_interruption() {
     let missed = [Fence::KIND, Abandon::KIND, Discard::KIND].map(|kind| [Some((1, kind)), Some((3, kind))]);
     for missed in [None].into_iter().chain(missed.concat()) {

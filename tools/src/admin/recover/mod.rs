@@ -111,6 +111,12 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         Keyspace::Ranges => ranges::split_argument(&args.common),
         _ => Box::new(move |parent, child, crc| slots.cut(parent.0, child.0, crc)),
     };
+    let slots = before.clone();
+    options.cut_at = match product.keyspace {
+        Keyspace::Ranges => Some(Box::new(|_, _, key| Some(key.to_vec()))),
+        Keyspace::Slots => Some(Box::new(move |parent, first, at| slots.cut_at(parent.0, first, at))),
+        Keyspace::Plain => None,
+    };
     options.on_step = Box::new(|step| output::note(printable(step)));
 
     let mut transport = ClientPorts::open(&args.common)?;

@@ -118,6 +118,12 @@ impl Survey {
         Some(Split::cut(first, at)?.encode())
     }
 
+    /// The same from where the two states begin, as two bytes each. A configured group may not know that of itself.
+    pub(super) fn cut_at(&self, parent: u64, first: &[u8], at: &[u8]) -> Option<Vec<u8>> {
+        let slot = |key: &[u8]| key.try_into().ok().map(u16::from_be_bytes);
+        Some(Split::cut(self.first_slot(parent).or(slot(first))?, slot(at)?)?.encode())
+    }
+
     /// The map of the configured groups and the `living` ones. Each of those comes with the node that it continues from, unless the
     /// replica that has applied most counts.
     pub(super) fn map(&self, living: &BTreeMap<u64, Option<u32>>) -> SlotMap {
@@ -189,6 +195,8 @@ mod tests {
         assert_eq!((map.overlaps, &map.owners[&1]), (vec![(1, 3)], &(0..100)));
         assert_eq!(survey.cut(1, 3, 0), Split::cut(0, 100).map(Split::encode));
         assert_eq!(survey.cut(2, 3, 0), None);
+        assert_eq!(survey.cut_at(2, &[0, 0], &[40, 0]), Split::cut(8192, 10_240).map(Split::encode));
+        assert_eq!(survey.cut_at(9, &[1, 0], &[2, 0]), Split::cut(256, 512).map(Split::encode));
     }
 
     #[test]
