@@ -8,28 +8,30 @@ use logdrive_shard::{GroupId, LONG_ARGUMENT_BYTES_MAX};
 
 use super::merges::Merges;
 use super::spans::Spans;
-use super::survey::{Census, GroupKey, Survivor, is_removed, parent_of};
-use super::types::{RecoverError, RecoverOptions};
+use super::survey::{Census, GroupKey, Survivor, is_removed};
+use super::types::{HinderedGroup, RecoverOptions};
 use crate::wire::maintenance::common::Held;
 
 pub(super) struct Arguments<'a> {
     options: &'a RecoverOptions,
     /// The groups that keep a state, with their first keys if those are known.
-    living: BTreeMap<GroupId, (&'a GroupKey, Option<&'a [u8]>)>,
+    living: BTreeMap<GroupId, Option<&'a [u8]>>,
 }
 
 impl<'a> Arguments<'a> {
     pub(super) fn new(
-        census: &'a Census,
+        census: &Census,
         spans: &Spans<'a>,
         merges: &Merges,
         options: &'a RecoverOptions,
     ) -> Arguments<'a> {
-        let starts = spans.starts();
+        // A feed may keep a merged group running when no state lists it as absorbed any more.
+        let has_ended = |key: &GroupKey| merges.is_absorbed(key.0) || spans.covered.contains_key(key);
         let living = census.groups.iter().filter(|(key, survivors)| {
-            survivors.iter().any(Survivor::has_state) && !is_removed(survivors) && !merges.is_absorbed(key.0)
+            survivors.iter().any(Survivor::has_state) && !is_removed(survivors) && !has_ended(key)
         });
-        let living = living.map(|(key, _)| (key.0, (key, starts.get(&key.0).copied()))).collect();
+        let starts = spans.starts();
+        let living = living.map(|(key, _)| (key.0, starts.get(&key.0).copied())).collect();
         Arguments { options, living }
     }
 
@@ -40,30 +42,31 @@ impl<'a> Arguments<'a> {
             Some(cut_at) => cut_at(parent, chosen.span().map_or(&[], |span| &span.start), start),
             None => (crc32c::crc32c(start) == crc).then(|| start.to_vec()),
         };
-        let known = self.living.get(&child).and_then(|child| from_start(child.1?));
+        let known = self.living.get(&child).and_then(|start| from_start((*start)?));
         known
             .or_else(|| (self.options.split_argument)(parent, child, crc))
             .filter(|argument| argument.len() <= LONG_ARGUMENT_BYTES_MAX)
     }
 
-    /// Whether the spans say what `chosen` must lose to a group whose parent left no trace.
-    pub(super) fn is_shown(&self, chosen: &Survivor, orphan: GroupId, has_outlived_parent: bool) -> bool {
-        let is_settled = matches!(chosen.details.held, Held::Keys(_));
-        chosen.span().is_some_and(|span| match self.living.get(&orphan) {
-            Some(&(_, Some(start))) => {
-                has_outlived_parent || *start <= *span.start || (is_settled && !span.contains(start))
-            }
-            Some((_, None)) => false,
-            None => has_outlived_parent,
-        })
+    /// Whether the spans prove that `chosen` needs no cut for a group.
+    pub(super) fn is_apart(&self, chosen: &Survivor, other: GroupId) -> bool {
+        let (Some(span), Some(&Some(start))) = (chosen.span(), self.living.get(&other)) else { return false };
+        // A cut at the very end may still correct the link to the neighbour.
+        let is_above = span.next == other.0 || span.end.as_deref().is_some_and(|end| end < start);
+        *start <= *span.start || (is_above && matches!(chosen.details.held, Held::Keys(_)))
     }
 
-    /// With a machine that names its keys, a recovery leaves no key in two groups.
-    pub(super) fn refuse_overlaps(&self, pairs: &[(GroupId, GroupId)]) -> Result<(), RecoverError> {
-        let unknown = pairs.iter().filter(|_| self.options.cut_at.is_some()).find_map(|&(parent, child)| {
-            let crc = parent_of(self.living.get(&child)?.0)?.argument_crc;
-            Some(RecoverError::UnknownSplit { parent, child, crc })
-        });
-        unknown.map_or(Ok(()), Err)
+    /// Why `chosen` must wait instead of serving keys that one of these groups may have too.
+    pub(super) fn obstacle(
+        &self,
+        chosen: &Survivor,
+        may_overlap: &[(GroupId, GroupId)],
+    ) -> Option<HinderedGroup> {
+        self.options.cut_at.as_ref()?;
+        let &(group, other) = may_overlap.iter().find(|pair| self.living.contains_key(&pair.1))?;
+        let why = format!(
+            "it may have keys of group {other}, and no survivor says where that begins; repair group {other}, or give it up"
+        );
+        Some(HinderedGroup { group, node: chosen.node(), why, only_waits: true })
     }
 }

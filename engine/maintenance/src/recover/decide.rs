@@ -169,13 +169,18 @@ pub(super) fn decide<'a>(
         let empty = (is_configured && options.discard_lost_groups).then(|| place_empty(key.0, survivors));
         match chosen.or(empty) {
             Some(chosen) => {
-                let may_overlap = &mut decision.plan.may_overlap;
+                let may_overlap = &mut Vec::new();
                 let mut cuts =
                     families.missed_splits(key, chosen, &arguments, &options.give_up, may_overlap)?;
                 let inside = chosen
                     .span()
                     .and_then(|span| spans.lowest_inside(key, span, |upper| !merges.is_absorbed(upper.0)));
                 trim(chosen, inside, &arguments, &mut cuts, may_overlap);
+                if let Some(obstacle) = arguments.obstacle(chosen, may_overlap) {
+                    decision.plan.hindered.push(obstacle);
+                    continue;
+                }
+                decision.plan.may_overlap.append(may_overlap);
                 let taken: Vec<_> =
                     rivals(census, key).flat_map(|rival| rival.1).map(Survivor::node).collect();
                 let free: Vec<_> = nodes.iter().copied().filter(|node| !taken.contains(node)).collect();
@@ -187,7 +192,6 @@ pub(super) fn decide<'a>(
             None => {}
         }
     }
-    arguments.refuse_overlaps(&decision.plan.may_overlap)?;
     decision.plan.groups = decision.choices.iter().map(Choice::describe).collect();
     let replaced =
         decision.choices.iter().flat_map(|it| aside::at_risk(it.chosen, it.survivors, !it.cuts.is_empty()));

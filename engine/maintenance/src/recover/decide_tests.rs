@@ -322,14 +322,14 @@ fn set_aside(plan: &RecoveryPlan) -> Vec<(u64, u32)> {
     plan.set_aside.iter().map(|state| (state.group.0, state.node.0)).collect()
 }
 
-/// The cuts in group 1, which has all keys, beside groups whose parent left no trace. The program cannot read those.
-fn cuts_beside(orphans: Vec<Survivor>, options: &RecoverOptions) -> Result<Vec<GroupId>, RecoverError> {
+/// Group 1 has all keys, beside groups whose parent left no trace. The program cannot read those.
+fn plan_beside(orphans: Vec<Survivor>, options: &RecoverOptions) -> RecoveryPlan {
     let keys = [GRANDCHILD, ABSORBER].map(|orphan| child_key(orphan, CHILD, LogIndex(50)));
     let mut groups = vec![((PARENT, Vec::new()), vec![holding(1, 10, "", None)])];
     groups.extend(keys.into_iter().zip(orphans).map(|(key, orphan)| (key, vec![orphan])));
-    let mut planned = plan(groups, options)?;
+    let planned = plan(groups, options).unwrap();
     assert_eq!(planned.may_overlap, []);
-    Ok(planned.groups.remove(0).cuts)
+    planned
 }
 
 fn cutting_at_keys() -> RecoverOptions {
@@ -340,7 +340,7 @@ fn cutting_at_keys() -> RecoverOptions {
 fn first_key_of_a_survivor_supplies_the_argument() {
     // Only "m" matches the checksum.
     for (start, options) in [("m", RecoverOptions::new(&[])), ("t", cutting_at_keys())] {
-        assert_eq!(cuts_beside(vec![holding(2, 60, start, None)], &options).unwrap(), [GRANDCHILD]);
+        assert_eq!(plan_beside(vec![holding(2, 60, start, None)], &options).groups[0].cuts, [GRANDCHILD]);
     }
     let (parent, child) = (holding(1, 10, "", None), holding(2, 30, "t", None));
     assert!(matches!(
@@ -354,16 +354,30 @@ fn orphan_with_unknown_keys_must_be_placed_or_given_up() {
     let mut broken = survivor(2, &[(2, 60)], None);
     broken.report.problem = Some("its store is damaged".into());
     let mut options = cutting_at_keys();
-    let refused = cuts_beside(vec![broken.clone()], &options);
-    assert!(matches!(refused, Err(RecoverError::UnknownSplit { parent: PARENT, child: GRANDCHILD, .. })));
+    let planned = plan_beside(vec![broken.clone(), holding(2, 60, "t", None)], &options);
+    assert!(planned.hindered.iter().map(|it| it.group).eq([PARENT, GRANDCHILD]), "{planned:?}");
+    assert!(planned.groups.iter().map(|it| it.group).eq([ABSORBER]), "{planned:?}");
 
     let span = Span { start: "g".into(), end: Some("m".into()), next: GRANDCHILD.0, are_slots: false };
     let mut below = holding(2, 60, "", None);
     below.details.held = Held::Keys(span);
-    assert_eq!(cuts_beside(vec![broken.clone(), below], &options).unwrap(), [GRANDCHILD, ABSORBER]);
+    assert_eq!(plan_beside(vec![broken.clone(), below], &options).groups[0].cuts, [GRANDCHILD, ABSORBER]);
 
     options.give_up = vec![GRANDCHILD];
-    assert_eq!(cuts_beside(vec![broken], &options).unwrap(), []);
+    assert_eq!(plan_beside(vec![broken], &options).groups[0].cuts, []);
+}
+
+#[test]
+fn range_is_not_cut_for_one_that_it_has_absorbed_long_ago() {
+    let right = child_key(CHILD, PARENT, RESERVED_AT);
+    let mut left = holding(1, 90, "", None);
+    left.report.committed_membership = 80;
+    let census =
+        census_of(vec![((PARENT, Vec::new()), vec![left]), (right.clone(), vec![holding(2, 30, "m", None)])]);
+    let mut options = cutting_at_keys();
+    options.split_argument = Box::new(|_, _, _| Some(Vec::new()));
+    let decision = decide(&census, &[right].into(), &NODES, &options).unwrap();
+    assert!(decision.choices[0].cuts.iter().all(|cut| cut.1.is_empty()), "{:?}", decision.choices[0].cuts);
 }
 
 #[test]

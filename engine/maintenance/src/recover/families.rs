@@ -170,12 +170,14 @@ impl<'a> Families<'a> {
         };
         // Most groups of an old cluster have outlived their parents. If the survivor names its keys, they show what it has missed.
         let is_shown = |orphan: &&(Parent, &GroupKey)| {
-            arguments.is_shown(chosen, orphan.1.0, self.outlived.contains(orphan.1))
+            (chosen.span().is_some() && self.outlived.contains(orphan.1))
+                || arguments.is_apart(chosen, orphan.1.0)
         };
         let orphans = self.orphans.iter().filter(|it| may_predate(it) && !is_shown(it)).copied().collect();
         let (found, unknown) = self.cuts_past_ends(own, orphans, given_up, may_overlap, ask);
         cuts.extend(found);
-        may_overlap.extend(unknown.into_keys().map(|orphan| (group, orphan)));
+        let unknown = unknown.into_keys().filter(|orphan| !arguments.is_apart(chosen, *orphan));
+        may_overlap.extend(unknown.map(|orphan| (group, orphan)));
         cuts.sort_unstable();
         cuts.dedup();
         Ok(cuts.into_iter().map(|(_, child, argument)| (child, argument)).collect())

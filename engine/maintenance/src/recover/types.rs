@@ -34,7 +34,7 @@ pub struct RecoverOptions {
     ///
     /// It is not asked if a survivor names the child's first key, and that key was the argument.
     pub split_argument: SplitArgument,
-    /// For a machine that names its keys. A plan is then refused if it may leave some in two groups.
+    /// For a machine that names its keys. A group that may share some with a living one is then hindered.
     #[doc(hidden)]
     pub cut_at: Option<CutAt>,
     /// Goes on if a state of [`RecoveryPlan::set_aside`] has an obstacle, or cannot be written. Keys that only it has are then lost.
@@ -153,7 +153,7 @@ pub struct HinderedGroup {
     pub node: NodeId,
     /// What the node reports.
     pub why: String,
-    /// The copy is intact, and only waits for its node's disk, usually for room.
+    /// The copy is intact, and only waits for another group or for its node's disk, usually for room.
     pub only_waits: bool,
 }
 

@@ -338,13 +338,10 @@ impl Plan {
     pub(super) fn hindered_text(&self) -> String {
         let row = |it: &Hindered| vec![it.group.to_string(), format!("node {}", it.node), printable(&it.why)];
         let (waiting, broken): (Vec<_>, Vec<_>) = self.hindered.iter().partition(|it| it.only_waits);
-        let mut text = table(
-            &["group", "best copy", "stays down, because that copy is unusable"],
-            self.hindered.iter().map(row),
-        );
+        let mut text = table(&["group", "best copy", "why it stays down"], self.hindered.iter().map(row));
         text += "\nFix the cause and repeat this command.";
         if !waiting.is_empty() {
-            let _ = write!(text, " Copies that only wait for their disk, and are intact: {}.", waiting.len());
+            let _ = write!(text, " Copies that only wait, and are intact: {}.", waiting.len());
         }
         if !broken.is_empty() {
             text += " To delete a broken copy instead, add --give-up GROUP.";
