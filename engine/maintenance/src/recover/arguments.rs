@@ -14,13 +14,21 @@ use crate::wire::maintenance::common::Held;
 
 pub(super) struct Arguments<'a> {
     options: &'a RecoverOptions,
-    /// The groups that keep a state, with their first keys if those are known.
-    living: BTreeMap<GroupId, Option<&'a [u8]>>,
+    /// The groups that keep a state.
+    living: BTreeMap<GroupId, Living<'a>>,
+}
+
+#[derive(Clone, Copy)]
+struct Living<'a> {
+    /// Its first key, by any copy, or else by its lower neighbour.
+    start: Option<&'a [u8]>,
+    /// Some copy cannot name its keys.
+    is_unread: bool,
 }
 
 impl<'a> Arguments<'a> {
     pub(super) fn new(
-        census: &Census,
+        census: &'a Census,
         spans: &Spans<'a>,
         merges: &Merges,
         options: &'a RecoverOptions,
@@ -30,9 +38,22 @@ impl<'a> Arguments<'a> {
         let living = census.groups.iter().filter(|(key, survivors)| {
             survivors.iter().any(Survivor::has_state) && !is_removed(survivors) && !has_ended(key)
         });
-        let starts = spans.starts();
-        let living = living.map(|(key, _)| (key.0, starts.get(&key.0).copied())).collect();
-        Arguments { options, living }
+        let neighbours = spans.upper_neighbours();
+        let living = living.map(|(key, survivors)| {
+            let own = survivors.iter().find_map(Survivor::span).map(|span| &span.start[..]);
+            let is_unread = survivors.iter().any(|it| it.has_state() && it.span().is_none());
+            (key.0, Living { start: own.or(neighbours.get(&key.0).copied()), is_unread })
+        });
+        Arguments { options, living: living.collect() }
+    }
+
+    /// Whether a group lives, and may be missing from the spans.
+    pub(super) fn is_unread(&self, group: GroupId) -> bool {
+        self.living.get(&group).is_some_and(|it| it.is_unread)
+    }
+
+    fn start_of(&self, group: GroupId) -> Option<&'a [u8]> {
+        self.living.get(&group)?.start
     }
 
     /// `crc` is the checksum of the argument of the child's own split.
@@ -42,15 +63,15 @@ impl<'a> Arguments<'a> {
             Some(cut_at) => cut_at(parent, chosen.span().map_or(&[], |span| &span.start), start),
             None => (crc32c::crc32c(start) == crc).then(|| start.to_vec()),
         };
-        let known = self.living.get(&child).and_then(|start| from_start((*start)?));
-        known
+        self.start_of(child)
+            .and_then(from_start)
             .or_else(|| (self.options.split_argument)(parent, child, crc))
             .filter(|argument| argument.len() <= LONG_ARGUMENT_BYTES_MAX)
     }
 
     /// Whether the spans prove that `chosen` needs no cut for a group.
     pub(super) fn is_apart(&self, chosen: &Survivor, other: GroupId) -> bool {
-        let (Some(span), Some(&Some(start))) = (chosen.span(), self.living.get(&other)) else { return false };
+        let (Some(span), Some(start)) = (chosen.span(), self.start_of(other)) else { return false };
         // A cut at the very end may still correct the link to the neighbour.
         let is_above = span.next == other.0 || span.end.as_deref().is_some_and(|end| end < start);
         *start <= *span.start || (is_above && matches!(chosen.details.held, Held::Keys(_)))
@@ -65,7 +86,7 @@ impl<'a> Arguments<'a> {
         self.options.cut_at.as_ref()?;
         let &(group, other) = may_overlap.iter().find(|pair| self.living.contains_key(&pair.1))?;
         let why = format!(
-            "it may have keys of group {other}, and no survivor says where that begins; repair group {other}, or give it up"
+            "it may have keys of group {other}, and no survivor says where that begins; fix that group first"
         );
         Some(HinderedGroup { group, node: chosen.node(), why, only_waits: true })
     }

@@ -327,8 +327,13 @@ fn plan_beside(orphans: Vec<Survivor>, options: &RecoverOptions) -> RecoveryPlan
     let keys = [GRANDCHILD, ABSORBER].map(|orphan| child_key(orphan, CHILD, LogIndex(50)));
     let mut groups = vec![((PARENT, Vec::new()), vec![holding(1, 10, "", None)])];
     groups.extend(keys.into_iter().zip(orphans).map(|(key, orphan)| (key, vec![orphan])));
-    let planned = plan(groups, options).unwrap();
-    assert_eq!(planned.may_overlap, []);
+    let mut census = census_of(groups);
+    census.give_up(|key| options.give_up.contains(&key.0));
+    let [planned, once_forgotten] = [None, Some(CHILD)].map(|forgotten| {
+        census.forgotten.extend(forgotten);
+        decide(&census, &BTreeSet::new(), &NODES, options).unwrap().plan
+    });
+    assert_eq!((&planned.may_overlap, &planned), (&Vec::new(), &once_forgotten));
     planned
 }
 

@@ -168,9 +168,9 @@ impl<'a> Families<'a> {
         let may_predate = |orphan: &&(Parent, &GroupKey)| {
             orphan.0.root == root && chosen.commit().index < orphan.0.index && orphan.1 != key
         };
-        // Most groups of an old cluster have outlived their parents. If the survivor names its keys, they show what it has missed.
+        // Most groups of an old cluster have outlived their parents. If both name their keys, those show what the survivor has missed.
         let is_shown = |orphan: &&(Parent, &GroupKey)| {
-            (chosen.span().is_some() && self.outlived.contains(orphan.1))
+            (chosen.span().is_some() && self.outlived.contains(orphan.1) && !arguments.is_unread(orphan.1.0))
                 || arguments.is_apart(chosen, orphan.1.0)
         };
         let orphans = self.orphans.iter().filter(|it| may_predate(it) && !is_shown(it)).copied().collect();

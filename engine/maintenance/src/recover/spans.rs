@@ -82,13 +82,10 @@ impl<'a> Spans<'a> {
         spans
     }
 
-    /// Where each group begins, by its own state, or else by that of its lower neighbour.
-    pub(super) fn starts(&self) -> BTreeMap<GroupId, &'a [u8]> {
-        let states = || self.families.values().flat_map(|family| &family.states);
-        let above = states().filter_map(|it| Some((GroupId(it.span.next), it.span.end.as_deref()?)));
-        let mut starts = BTreeMap::from_iter(above);
-        starts.extend(states().map(|it| (it.key.0, &it.span.start[..])));
-        starts
+    /// The groups that a state names as its upper neighbour, with their first keys.
+    pub(super) fn upper_neighbours(&self) -> BTreeMap<GroupId, &'a [u8]> {
+        let states = self.families.values().flat_map(|family| &family.states);
+        states.filter_map(|it| Some((GroupId(it.span.next), it.span.end.as_deref()?))).collect()
     }
 
     /// Whether the group's survivor certainly has the latest copy of its first key.
