@@ -275,6 +275,11 @@ fn catalog_goes_on_after_a_recovery() {
             "--seed 17991043561076 --profile network --ticks 3000 --dynamic-groups --merges --auto-timing --programs --backups --recover --comparisons --catalog --levels 8",
             &["groups recovered"],
         ),
+        // The only trace of the lost catalog is a tombstone on a node that has restarted, and that group 1 lacks.
+        (
+            "--seed 17991223120869 --profile membership --ticks 3000 --dynamic-groups --on-disk --merges --recover --bursts --comparisons --regions --catalog --shortages --levels 8",
+            &["catalog: replaced"],
+        ),
         // A merged group stays for a feed while the operator asks for its slots.
         (
             "--seed 94014836 --profile network --ticks 3000 --dynamic-groups --on-disk --machine kv --merges --programs --recover --comparisons --catalog --levels 8",

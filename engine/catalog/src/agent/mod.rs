@@ -225,7 +225,7 @@ impl Agent {
         }
     }
 
-    /// Notes that a group exists. Before the first poll, name all [`CATALOG_GROUPS`] that this node has a replica of.
+    /// Notes that a group exists. Before the first poll, name all [`CATALOG_GROUPS`] that this node has or had a replica of.
     pub fn on_group(&mut self, group: GroupId) {
         if CATALOG_GROUPS.contains(&group.0) && self.own.catalog < Some(group.0) {
             self.own.catalog = Some(group.0);

@@ -194,8 +194,7 @@ impl Mender<'_> {
         }
         let directory = self.client.0.service.directory();
         if directory.overview.is_none() {
-            // A node that has left the catalog forgets it at a restart, but still refuses its id. So the
-            // nodes may be unable to found one by themselves.
+            // The nodes found one by themselves only if none has known an earlier one.
             let lost = self.recovered.without_survivor.iter().map(|group| group.0);
             let known = lost.filter(|id| CATALOG_GROUPS.contains(id)).chain(directory.catalog);
             let mut group = known.max().unwrap_or(CATALOG_GROUPS.start);

@@ -29,6 +29,9 @@ pub trait Host {
     fn has_replica(&self, group: GroupId) -> bool {
         self.core_of(group).is_some()
     }
+    fn has_bound(&self, group: GroupId) -> bool {
+        self.has_replica(group)
+    }
     fn leader_of(&self, group: GroupId) -> NodeId;
     fn is_disk_hung(&self) -> bool;
     fn refuses_leaders(&self) -> bool;
@@ -98,6 +101,10 @@ impl Host for CoreClient {
 
     fn core_of(&self, group: GroupId) -> Option<CoreId> {
         self.core_of(group)
+    }
+
+    fn has_bound(&self, group: GroupId) -> bool {
+        self.has_bound(group)
     }
 
     fn leader_of(&self, group: GroupId) -> NodeId {

@@ -180,7 +180,8 @@ impl Runner {
     /// Marks all groups as changed.
     async fn survey(&mut self) {
         for group in CATALOG_GROUPS.map(GroupId) {
-            if self.host.has_replica(group) {
+            // A new catalog under the id of one that has left this node could never move here.
+            if self.host.has_bound(group) {
                 self.agent.on_group(group);
             }
         }

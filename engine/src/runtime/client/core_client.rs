@@ -146,6 +146,12 @@ impl CoreClient {
         self.base().location(group).map(|location| location.core)
     }
 
+    /// Whether this node has a replica or a tombstone of a dynamic group. It then refuses the id to any other.
+    #[doc(hidden)]
+    pub fn has_bound(&self, group: GroupId) -> bool {
+        self.base().node.registry.get(group).is_some()
+    }
+
     /// The leader of any group of this node, as last known here (shared table, no mesh round trip). `NONE` if unknown.
     pub fn leader_of(&self, group: GroupId) -> NodeId {
         self.base().leader_of(group)

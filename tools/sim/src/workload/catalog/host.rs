@@ -168,6 +168,10 @@ impl Host for SimHost {
         }
     }
 
+    fn has_bound(&self, group: GroupId) -> bool {
+        self.registry.get(group).is_some()
+    }
+
     fn leader_of(&self, group: GroupId) -> NodeId {
         match group {
             GroupId(1) => self.desk.borrow().first_leader,
