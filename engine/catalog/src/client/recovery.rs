@@ -189,10 +189,12 @@ impl Mender<'_> {
 
     /// Returns the number of replicas that groups had, if the catalog is new and cannot know it.
     async fn replace_lost_catalog(&self) -> Result<Option<u8>, MendError> {
-        if self.living().any(|group| CATALOG_GROUPS.contains(&group.0)) {
+        let directory = self.client.0.service.directory();
+        // The nodes ignore one that had been replaced.
+        if self.living().any(|group| CATALOG_GROUPS.contains(&group.0) && Some(group.0) >= directory.catalog)
+        {
             return Ok(None);
         }
-        let directory = self.client.0.service.directory();
         if directory.overview.is_none() {
             // The nodes found one by themselves only if none has known an earlier one.
             let lost = self.recovered.without_survivor.iter().map(|group| group.0);

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::{GroupId, LONG_ARGUMENT_BYTES_MAX};
+use logdrive_shard::{GroupId, Intent, LONG_ARGUMENT_BYTES_MAX};
 
 use super::merges::Merges;
 use super::spans::Spans;
@@ -22,7 +22,7 @@ pub(super) struct Arguments<'a> {
 struct Living<'a> {
     /// Its first key, by any copy, or else by its lower neighbour.
     start: Option<&'a [u8]>,
-    /// Some copy cannot name its keys.
+    /// Its best copy cannot name its keys.
     is_unread: bool,
 }
 
@@ -38,10 +38,10 @@ impl<'a> Arguments<'a> {
         let living = census.groups.iter().filter(|(key, survivors)| {
             survivors.iter().any(Survivor::has_state) && !is_removed(survivors) && !has_ended(key)
         });
-        let neighbours = spans.upper_neighbours();
+        let (neighbours, read) = (spans.upper_neighbours(), spans.groups());
         let living = living.map(|(key, survivors)| {
             let own = survivors.iter().find_map(Survivor::span).map(|span| &span.start[..]);
-            let is_unread = survivors.iter().any(|it| it.has_state() && it.span().is_none());
+            let is_unread = !read.contains(key);
             (key.0, Living { start: own.or(neighbours.get(&key.0).copied()), is_unread })
         });
         Arguments { options, living: living.collect() }
@@ -74,7 +74,10 @@ impl<'a> Arguments<'a> {
         let (Some(span), Some(start)) = (chosen.span(), self.start_of(other)) else { return false };
         // A cut at the very end may still correct the link to the neighbour.
         let is_above = span.next == other.0 || span.end.as_deref().is_some_and(|end| end < start);
-        *start <= *span.start || (is_above && matches!(chosen.details.held, Held::Keys(_)))
+        // A split in its log can only narrow the span, and a needless cut would call that split off.
+        let only_splits = matches!(chosen.membership.intent(), Some(Intent::Split { .. }))
+            && chosen.details.applied >= chosen.report.committed_membership;
+        *start <= *span.start || (is_above && (only_splits || matches!(chosen.details.held, Held::Keys(_))))
     }
 
     /// Why `chosen` must wait instead of serving keys that one of these groups may have too.

@@ -373,6 +373,19 @@ fn orphan_with_unknown_keys_must_be_placed_or_given_up() {
 }
 
 #[test]
+fn unrelated_orphan_does_not_call_a_split_off() {
+    let split = Intent::Split { child: CHILD, argument: b"m".to_vec(), reserved_at: RESERVED_AT };
+    let mut parent = survivor(1, &[(2, 20), (2, 21)], Some(split));
+    parent.details.held = Held::Changing(Span { end: Some("p".into()), ..Span::default() });
+    let groups = vec![
+        ((PARENT, Vec::new()), vec![parent]),
+        (child_key(CHILD, PARENT, RESERVED_AT), vec![survivor(1, &[(0, 0)], None)]),
+        (child_key(GRANDCHILD, ABSORBER, LogIndex(50)), vec![holding(2, 60, "t", None)]),
+    ];
+    assert_eq!(plan(groups, &cutting_at_keys()).unwrap().groups[1].from_parent, Some(PARENT));
+}
+
+#[test]
 fn range_is_not_cut_for_one_that_it_has_absorbed_long_ago() {
     let right = child_key(CHILD, PARENT, RESERVED_AT);
     let mut left = holding(1, 90, "", None);

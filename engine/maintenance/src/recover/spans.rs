@@ -3,7 +3,7 @@
 //! A child's log continues its parent's indexes, and a merge takes the absorbing group's log beyond the other's. So of two states that
 //! hold a key, the one with the higher index is the later.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive_shard::{GroupId, Intent, LogIndex};
 
@@ -80,6 +80,10 @@ impl<'a> Spans<'a> {
             }
         }
         spans
+    }
+
+    pub(super) fn groups(&self) -> BTreeSet<&'a GroupKey> {
+        self.families.values().flat_map(|family| &family.states).map(|state| state.key).collect()
     }
 
     /// The groups that a state names as its upper neighbour, with their first keys.
