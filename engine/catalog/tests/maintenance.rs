@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use futures_lite::future::block_on;
+use logdrive::api::GroupOperation;
 use logdrive::maintenance::{BackupOptions, RecoverOptions, backup, plan_recovery, recover};
 use logdrive::runtime::{RestoreOptions, restore};
 use logdrive::{GroupId, NodeId};
@@ -148,6 +149,26 @@ fn lost_ranges_get_new_owners_in_memory() {
 #[ignore = "long"]
 fn lost_ranges_and_catalog_are_replaced_on_disk() {
     lost_ranges_get_new_owners(true, true);
+}
+
+#[test]
+#[ignore = "long"]
+fn replaced_catalog_does_not_prevent_a_new_one() {
+    let (mut nodes, old) = (Nodes::start(false, None), CATALOG_GROUPS.start);
+    write_all(&mut nodes);
+    move_groups(&nodes, &[old], &[1, 3]);
+    await_survivor(&nodes, &[1]);
+    nodes.cluster.crash(1);
+    // Without a leader, it cannot remove itself.
+    until("the catalog to lose its leader", || nodes.services[&3].directory().overview.is_none());
+    let create = GroupOperation::Create { voters: vec![NodeId(2)] };
+    block_on(nodes.cluster.engine(2).client(GroupId(old + 1)).operate_by(create, deadline())).unwrap();
+    let all_use =
+        |nodes: &Nodes, group| [3, 4].iter().all(|id| nodes.services[id].directory().catalog == Some(group));
+    until("the successor", || all_use(&nodes, old + 1));
+    assert_eq!(recover_without(&mut nodes, &[1, 2], true), [""; 0]);
+    until("the third catalog", || all_use(&nodes, old + 2));
+    nodes.assert_scan(&nodes.client(3));
 }
 
 #[test]

@@ -384,6 +384,8 @@ pub struct NodeSlots {
     pub applied: BTreeMap<u64, u64>,
     /// The groups that this node has heard of and that were created or split off, with their first slots.
     pub heard_of: BTreeMap<u64, Option<u16>>,
+    /// The catalog's group that this node uses. It ignores older ones.
+    pub catalog: Option<u64>,
 }
 
 /// The argument of `RANGE MEND`: what a recovery has done.

@@ -180,6 +180,29 @@ fn survivor_serves_all_keys_after_one_merge_that_it_saw_and_one_that_it_missed()
     assert_eq!(read(&cluster), "a".repeat(PARTS));
 }
 
+/// The survivor keeps a replica of the first catalog, which has no majority to remove it.
+#[test]
+#[ignore = "long"]
+fn replaced_catalog_does_not_stand_in_for_its_lost_successor() {
+    let mut cluster = start(4, 2, "");
+    write(&cluster, "a");
+    done(&cluster, "group move --catalog --to 1,4");
+    settle(&cluster);
+    destroy(&mut cluster, &[3]);
+    wait_for("a new catalog", || {
+        let line = format!("cluster rebuild-catalog --addr {}", cluster.nodes[0].clients);
+        logdrive(&words(&line)).status.success().then_some(())
+    });
+    done(&cluster, "group move --catalog --to 2,3");
+    await_deletion(&cluster, &[0], &[logdrive_catalog::CATALOG_GROUPS.start + 1]);
+    destroy(&mut cluster, &[1, 2]);
+
+    assert_eq!(recover(&cluster, "--lost 2,3,4", DONE)["done"]["catalog"], "rebuilt");
+    assert_eq!(catalog_map(&cluster), [(0, 8_192, 1), (8_192, 16_384, 2)]);
+    assert_eq!(read(&cluster), "a".repeat(PARTS));
+    done(&cluster, "group split 1");
+}
+
 /// Groups 1 and 6 keep a majority, 2 has two survivors of five, and 3 has one of three. Groups 4, 5 and the catalog have none.
 fn three_of_five_are_lost(more: &'static str) {
     let mut cluster = start(5, 4, more);

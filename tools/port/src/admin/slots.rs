@@ -42,6 +42,7 @@ pub(crate) async fn without_slots(client: &CoreClient, catalog: Option<&CatalogS
     let groups = client.group_list().await;
     slots.applied = groups.iter().map(|group| (group.id.0, group.applied.0)).collect();
     if let Some(directory) = catalog.map(CatalogService::directory) {
+        slots.catalog = directory.catalog;
         slots.heard_of.extend(directory.dynamic_groups.iter().map(|group| (*group, None)));
         let split_off = directory.first_slots.iter().filter(|(_, group)| **group > slots.groups);
         slots.heard_of.extend(split_off.map(|(slot, group)| (*group, Some(*slot))));

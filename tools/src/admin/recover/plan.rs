@@ -175,11 +175,9 @@ impl Plan {
             .map(|group| (group, map.owners.get(&group).cloned()))
             .collect();
         gone.extend(map.gaps.iter().map(|gap| (gap.group, Some(gap.slots.clone()))));
-        let catalog = match living.range(CATALOG_GROUPS).next_back() {
-            // The nodes ignore one that had been replaced.
-            Some((newest, _)) if gone.range(CATALOG_GROUPS).any(|lost| lost.0 > newest) => {
-                CatalogFate::Rebuilt
-            }
+        // The nodes ignore one that had been replaced.
+        let is_current = |(group, _): &(&u64, _)| Some(**group) >= survey.catalog();
+        let catalog = match living.range(CATALOG_GROUPS).next_back().filter(is_current) {
             Some((_, None)) => CatalogFate::Untouched,
             Some(_) => CatalogFate::Recovered,
             None if plan.hindered.iter().any(|it| !is_data(&it.group.0)) => CatalogFate::Recovered,

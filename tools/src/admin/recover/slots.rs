@@ -106,6 +106,11 @@ impl Survey {
         heard.chain(self.first_slots.keys()).copied().collect()
     }
 
+    /// The newest catalog that a survivor has heard of.
+    pub(super) fn catalog(&self) -> Option<u64> {
+        self.nodes.values().filter_map(|node| node.catalog).max()
+    }
+
     /// The last index of a group that a node has applied.
     pub(super) fn applied(&self, node: u32, group: u64) -> u64 {
         self.nodes.get(&node).and_then(|node| node.applied.get(&group)).copied().unwrap_or(0)
@@ -176,7 +181,7 @@ mod tests {
     /// A node of a cluster with two configured groups.
     fn node(split: &[(u64, (u16, u16, u64))]) -> NodeSlots {
         let applied = split.iter().map(|(group, _)| (*group, 9)).chain([(1, 9), (2, 9)]).collect();
-        NodeSlots { groups: 2, split: split.iter().copied().collect(), applied, heard_of: BTreeMap::new() }
+        NodeSlots { groups: 2, split: split.iter().copied().collect(), applied, ..NodeSlots::default() }
     }
 
     #[test]
