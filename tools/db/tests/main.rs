@@ -14,6 +14,7 @@ mod programs;
 mod reads;
 mod remote;
 mod requests;
+mod restarts;
 mod slow;
 mod spans;
 mod tutorial;

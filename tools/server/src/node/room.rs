@@ -1,5 +1,6 @@
 //! Tells the engine how much more data this node can hold.
 
+use std::cell::Cell;
 use std::sync::Weak;
 
 use logdrive::api::StateRoom;
@@ -20,10 +21,12 @@ pub(super) fn gauge(
     let used_bytes: fn() -> u64 =
         if config.program.product.is_redis() { memory::used_bytes } else { memory::recent_bytes };
     let limit = Some(config.resources.memory_bytes_max).filter(|limit| *limit > 0).unwrap_or(u64::MAX);
+    // A stopping node lets go of its store before it hands over. If it then seemed full, the catalog would move its ranges away.
+    let free = Cell::new(u64::MAX);
     move || match &store {
         Some(store) => {
-            let free = store.upgrade().map_or(0, |store| store.room_bytes());
-            StateRoom::new(free, free)
+            store.upgrade().inspect(|store| free.set(store.room_bytes()));
+            StateRoom::new(free.get(), free.get())
         }
         None if is_on_disk => StateRoom::new(u64::MAX, u64::MAX),
         None => {
