@@ -290,11 +290,17 @@ fn conclusion(
         text +=
             &format!("add {} with new ids ({}), then ", count(missing, "node"), common.command("node add"));
     }
-    text + &format!(
+    text += &format!(
         "run {}, so that every group has {}\n",
         common.command("rebalance"),
         count(replicas.into(), "replica")
-    )
+    );
+    // A rebuilt catalog learns the old number only from a command that has itself recovered groups.
+    if replicas < 3 {
+        let raise = common.command("rebalance --replicas 3");
+        text += &format!("to survive a failure, groups need 3 replicas: add nodes, and run {raise}\n");
+    }
+    text
 }
 
 fn failure(error: &RecoverError, help: &str) -> Failure {
