@@ -129,7 +129,8 @@ pub(super) fn leave_stale_survivor(cluster: &mut Cluster, cut: &str) -> Result<L
     let (survivor, lost) = spare_one(cluster, &range)?;
     let moves_lower = cluster.chance(75);
     let read = || LastRows::read(&cluster.client("audits"), &range, cut);
-    let last_rows = (!is_among_spans(cut)).then(read).transpose()?;
+    // An automatic split may have ended the range between the cut and its mark.
+    let last_rows = (!is_among_spans(cut) && range.has(&format!("{cut}!"))).then(read).transpose()?;
     let (at, mut loss) = (cluster.indexes(&[survivor])[0], Loss::prepare(cluster)?);
     // After SIGKILL, it could lack entries that it has applied.
     cluster.hosts[at].stop(Signal::TERM);
