@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use crate::cluster::Cluster;
 use crate::operator::{BACKUPS, Backup};
-use crate::options::{Mode, Options};
+use crate::options::{Mode, Options, Store};
 use crate::report::require;
 use crate::workloads::{Load, wait_for_service};
 
@@ -14,7 +14,11 @@ pub(super) fn check_backups(mut original: Cluster, backups: &[Backup], load: &Lo
     require("backups", original.admin.run_offline(&format!("backup verify {BACKUPS}"))?.success());
     original.hosts.clear();
     // A restored cluster begins with elections, which must neither take long nor count as errors.
-    let options = Options { mode: Mode::Faults, automatic: false, ..original.options.clone() };
+    let mut options = Options { mode: Mode::Faults, automatic: false, ..original.options.clone() };
+    // Groups with a majority on disk can outgrow the memory of a node.
+    if options.store == Store::Mixed && options.faults.iter().any(|fault| fault.fills_memory()) {
+        options.store = Store::Disk;
+    }
     let options: &'static Options = Box::leak(Box::new(options));
     for (id, backup) in (2..).zip(original.rng.choice(earlier).into_iter().chain([last])) {
         let mut cluster = Cluster::prepare(options, original.sandbox, id, id as u32)?;
