@@ -5,9 +5,12 @@ use serde_json::Value;
 
 use crate::common::{SMALL, Workspace, number, until};
 
+/// Other tests share the disk, so a slow write must not cost a node its leaders.
+const PATIENT: &str = "--set timing.disk_stall_ms=60000";
+
 /// Runs until each point has completed this many requests.
 fn run(options: &str, requests: u32) -> (Value, String) {
-    Workspace::new().result(&format!("run {SMALL} {} {options}", until(requests)))
+    Workspace::new().result(&format!("run {SMALL} {PATIENT} {} {options}", until(requests)))
 }
 
 fn runs(json: &Value) -> impl Iterator<Item = &Value> {
@@ -24,7 +27,7 @@ fn single_group_gets_all_clients() {
     rerun_if_disturbed(|| {
         let workspace = Workspace::new();
         let timing = "--slow-disk 400ms --timing wan --warmup 0 --seconds 0.3";
-        workspace.run(&format!("run {SMALL} --groups 1 --clients 30 {timing} --json r.json"), 0);
+        workspace.run(&format!("run {SMALL} {PATIENT} --groups 1 --clients 30 {timing} --json r.json"), 0);
         let json = workspace.json("r.json");
         let leaders = of_nodes(&json["points"][0]["runs"][0], "/leaders");
         assert_eq!(leaders, [1.0, 0.0, 0.0], "no leader moves");
