@@ -9,7 +9,7 @@ use logdrive::kv::slots::Split;
 use logdrive_formats::api::{Busy, Error, GroupOperation, MergeRefusal, Retry};
 use logdrive_shard::{GroupId, NodeId};
 
-use super::stalls::CATCHING_UP;
+use super::stalls::{ARRIVING, CATCHING_UP};
 use super::{Agent, Job};
 use crate::CATALOG_GROUPS;
 use crate::bulletin::{GroupReport, Underway};
@@ -74,6 +74,7 @@ impl Agent {
             Err(Error::Busy { why: Busy::Splitting, .. }) => "the group is still splitting".to_owned(),
             Err(Error::Busy { why: Busy::Merging, .. }) => "the group is still merging".to_owned(),
             Err(Error::MergeRefused { why: MergeRefusal::TooFarAhead { .. } }) => CATCHING_UP.to_owned(),
+            Err(Error::MergeRefused { why: MergeRefusal::OtherVoters }) => ARRIVING.to_owned(),
             Err(Error::Indeterminate) => "a node that it needs does not answer".to_owned(),
             Err(error) => error.to_string(),
         };
@@ -327,7 +328,7 @@ pub(super) fn outcome(job: Job, result: Result<(), Error>) -> Option<(u64, Outco
                 Error::NoSuchGroup
                 | Error::NoSuchNode { .. }
                 | Error::MoveSuperseded
-                | Error::MergeRefused { why: MergeRefusal::Stalled }
+                | Error::MergeRefused { why: MergeRefusal::Stalled | MergeRefusal::OtherVoters }
                 | Error::NeedsLevel { .. }
                 | Error::Stopped,
             ),
@@ -403,6 +404,16 @@ mod tests {
             assert_eq!(agent.own.outcomes.contains_key(&merge.id), is_refused);
             assert_eq!(agent.is_in_flight(Job::Gather(merge.id)), !is_refused);
         }
+    }
+
+    #[test]
+    fn merge_waits_for_a_replica_that_lags_behind_the_move() {
+        let mut agent = Agent::new(Options { node: 1, ..Options::default() });
+        let task = crate::agent::Task { catalog: None, job: Job::Run(7) };
+        agent.on_done(Moment(0), task, Err(Error::MergeRefused { why: MergeRefusal::OtherVoters }));
+        assert!(agent.own.outcomes.is_empty() && agent.own.obstacles[&7].contains("catching up"));
+        agent.on_done(Moment(0), task, Err(Error::MergeRefused { why: MergeRefusal::OtherRoot }));
+        assert!(matches!(agent.own.outcomes[&7], Outcome::Refused(_)));
     }
 
     #[test]

@@ -25,6 +25,8 @@ const REFUSED_MAX: Duration = Duration::from_secs(600);
 /// An obstacle that goes by itself, but may take long.
 pub(super) const CATCHING_UP: &str = "the lower group's log is catching up with the upper one's";
 const CATCHING_UP_MAX: Duration = Duration::from_secs(3_600);
+/// The engine refuses a merge until the replica beside the lower leader knows that the upper group has arrived.
+pub(super) const ARRIVING: &str = "a replica of the upper group is still catching up with its move";
 
 /// By group.
 pub(super) type Stalls = BTreeMap<u64, Stall>;
@@ -128,7 +130,7 @@ impl Agent {
             self.absent_node(&[], &present.map_or(&operation.before, |it| &it.1.record).voters).is_none();
         let patience = match obstacle?.as_str() {
             CATCHING_UP if is_whole => CATCHING_UP_MAX,
-            CATCHING_UP => STALL_MAX,
+            CATCHING_UP | ARRIVING => STALL_MAX,
             _ => REFUSED_MAX,
         };
         Some((obstacle?.clone(), Some(patience)))
