@@ -6,7 +6,7 @@ use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive, text};
 use redis::Commands;
 use serde_json::json;
 
-use super::admin::{DONE, REFUSED, TIMED_OUT, UNWELL, wait_for_json, wait_for_output};
+use super::admin::{DONE, REFUSED, TIMED_OUT, UNWELL, wait_for_json, wait_for_output, wait_for_status};
 use super::placement::{done, expect, grow, key_in, restart, start_in_zones, wait_until_whole, words};
 
 const ANOTHER_OPERATOR: i32 = 6;
@@ -192,4 +192,33 @@ fn replica_of_a_removed_group_whose_peers_have_left_can_be_removed() {
     expect(&cluster, &format!("group remove {group}"), DONE, "was left behind on nodes 3");
     wait_for("the replica to go", || (replicas(&cluster) == Some(1)).then_some(()));
     expect(&cluster, &format!("group remove {group}"), REFUSED, "the catalog has no group");
+}
+
+/// Node 4 leads the catalog, and has only heard of node 2 from the others.
+#[test]
+#[ignore = "long"]
+fn stopped_node_stays_in_a_catalog_whose_leader_does_not_list_it() {
+    let mut cluster = Cluster::start(shape(1));
+    let at = cluster.add_node();
+    let Node { peers, clients, .. } = &cluster.nodes[1];
+    let entry = format!("[[nodes]]\nid = 2\nclients = \"{clients}\"\npeers = \"{peers}\"\n");
+    edit(&cluster.nodes[at].config, &entry, "");
+    let Node { peers, clients, .. } = &cluster.nodes[at];
+    done(&cluster, &format!("node add 4 --peers {peers} --clients {clients}"));
+    cluster.nodes[at].spawn_to_join();
+    wait_until_whole(&cluster, 4);
+    done(&cluster, "group move --catalog --to 4");
+    wait_for_status(&cluster, |status| status["placement"]["leader"] == 4);
+    wait_until_whole(&cluster, 4);
+
+    cluster.nodes[1].kill();
+    done(&cluster, "group split 1");
+    wait_for_status(&cluster, |status| {
+        let node = &status["placement"]["nodes"]["2"];
+        node["is_up"] == false && node["replicas"] == 2
+    });
+    done(&cluster, "group move 1,2 --to 1,3,4");
+    wait_for_status(&cluster, |status| {
+        status["placement"]["nodes"].as_object().is_some_and(|nodes| !nodes.contains_key("2"))
+    });
 }

@@ -1,10 +1,12 @@
 //! The work of the catalog's leader: keeping the index in step with the groups, and publishing the overview.
 
+use std::collections::BTreeMap;
+
 use logdrive_formats::api::GroupOperation;
 use logdrive_shard::Moment;
 
 use super::executor::node_ids;
-use super::{Action, Agent, Job, Reports, stalls};
+use super::{Action, Agent, Job, Peer, Reports, stalls};
 use crate::CATALOG_GROUPS;
 use crate::bulletin::{GroupReport, NodeOverview, Overview};
 use crate::command::{Command, Update};
@@ -68,6 +70,23 @@ impl Agent {
         if let Some(voters) = target {
             self.operate(Job::Follow, group.0, GroupOperation::Move { voters });
         }
+    }
+
+    /// Those of the catalog's nodes that `is_absent` names and that have replicas, as nodes that are down.
+    pub(crate) fn absent_hosts(&self, is_absent: impl Fn(u32) -> bool) -> BTreeMap<u32, Peer> {
+        let down = |node: &u32, record: &NodeRecord| (*node, Peer::new(&record.address, false));
+        let Some(catalog) = &self.catalog else {
+            let shown = self.directory.overview.iter().flat_map(|overview| &overview.nodes);
+            let hosts = shown.filter(|(node, it)| it.replicas > 0 && is_absent(**node));
+            return hosts.map(|(node, it)| down(node, &it.record)).collect();
+        };
+        let has_replicas = |node: u32| {
+            let usage = self.ranges.as_ref().and_then(|ranges| ranges.nodes.get(&node));
+            usage.is_some_and(|usage| usage.replicas > 0)
+                || catalog.groups.values().any(|group| group.members().any(|member| member == node))
+        };
+        let hosts = catalog.nodes.iter().filter(|(node, _)| is_absent(**node) && has_replicas(**node));
+        hosts.map(|(node, record)| down(node, record)).collect()
     }
 
     /// What the nodes report and the catalog does not have yet.

@@ -18,6 +18,9 @@ pub type HostFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 pub trait Host {
     fn node(&self) -> NodeId;
     fn nodes(&self) -> Arc<[PeerAddress]>;
+    fn knows(&self, _node: NodeId) -> bool {
+        false
+    }
     fn groups(&self) -> u64;
     fn level(&self) -> u16;
     fn now(&self) -> Moment;
@@ -73,6 +76,10 @@ impl Host for CoreClient {
 
     fn nodes(&self) -> Arc<[PeerAddress]> {
         self.nodes()
+    }
+
+    fn knows(&self, node: NodeId) -> bool {
+        self.knows(node)
     }
 
     fn groups(&self) -> u64 {

@@ -123,6 +123,10 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
         runner.collect();
         runner.watch_nodes();
         runner.watch_catalog().await;
+        // A new leader may have just learned of them.
+        if !runner.unlisted_nodes().is_empty() {
+            runner.watch_nodes();
+        }
         inquiry.poll(&runner.host, &mut runner.agent, runner.ranges.reporter.marks);
         let plans = runner.options.patience().is_some() && runner.host.level() >= levels::KEY_RANGES;
         has_work = (runner.reports() || plans || runner.ranges.has_schedule())
@@ -288,15 +292,20 @@ impl Runner {
         }
         self.agent.set_held_moves(self.host.held_moves());
         let nodes = self.host.nodes();
-        self.agent.set_nodes(
-            nodes
-                .iter()
-                .map(|known| (known.node.0, Peer::new(&known.client, self.host.is_up(known.node))))
-                .collect(),
-        );
+        let listed =
+            nodes.iter().map(|known| (known.node.0, Peer::new(&known.client, self.host.is_up(known.node))));
+        self.agent.set_nodes(self.unlisted_nodes().into_iter().chain(listed).collect());
         self.agent.excuse(&std::mem::take(&mut *lock(&self.shared.excused)));
         self.bulletins.retain(|node, _| nodes.iter().any(|known| known.node == *node));
         self.watch_bulletins();
+    }
+
+    /// The host lists a node that its configuration lacks only while the two are connected. It is then down, and not removed.
+    fn unlisted_nodes(&self) -> BTreeMap<u32, Peer> {
+        let listed = self.host.nodes();
+        self.agent.absent_hosts(|node| {
+            listed.iter().all(|known| known.node.0 != node) && self.host.knows(NodeId(node))
+        })
     }
 
     fn watch_bulletins(&mut self) {
