@@ -79,6 +79,10 @@ impl RecoveredCatalog {
         self.client.catalog.replicas()
     }
 
+    pub(crate) fn has_node(&self, node: u32) -> bool {
+        self.client.catalog.nodes.contains_key(&node)
+    }
+
     pub(crate) fn has_slots(&self, group: u64, slots: &Range<u16>) -> bool {
         self.record(group).is_some_and(|record| record.slots == *slots)
     }
@@ -103,8 +107,8 @@ impl RecoveredCatalog {
         (request.lost_nodes, request.replicas, request.changes) =
             (losses.nodes.clone(), losses.replicas, changes);
         if request == empty {
-            let nodes: BTreeSet<u32> = cluster.nodes().iter().map(|known| known.node).collect();
-            return Ok(catalog.nodes.keys().eq(&nodes));
+            // It may also list a node that is down, and that the configuration of the node that was asked lacks.
+            return Ok(cluster.nodes().iter().all(|known| catalog.nodes.contains_key(&known.node)));
         }
         let reply = self.client.ask::<Reply>(&["CATALOG", "SUBMIT", &json!(request).to_string()]);
         match reply.map_err(|failed| stopped(&failed))? {

@@ -68,7 +68,8 @@ pub(super) fn mend_catalog(
             .map_err(|error| Failure::with_help(Exit::Unhealthy, printable(&error.to_string()), REPEAT))?;
         let Difference { lost, changes, obstacle } = outcome.compare(&catalog, &survey);
         losses.groups = if has_ranges { BTreeSet::new() } else { lost };
-        let knows_all = catalog.tell(&mut losses, changes)?;
+        let knows_all =
+            catalog.tell(&mut losses, changes)? && !done.lost.iter().any(|node| catalog.has_node(*node));
         let untold = || (!knows_all).then(|| "the catalog still lists lost groups or nodes".to_owned());
         let Some(what) = obstacle.filter(|_| !is_partial).or_else(untold) else {
             return Ok(catalog);

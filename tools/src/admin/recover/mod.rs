@@ -298,7 +298,8 @@ fn conclusion(
     // A rebuilt catalog learns the old number only from a command that has itself recovered groups.
     if replicas < 3 {
         let raise = common.command("rebalance --replicas 3");
-        text += &format!("to survive a failure, groups need 3 replicas: add nodes, and run {raise}\n");
+        let first = if done.survivors.len() < 3 { "add nodes, and " } else { "" };
+        text += &format!("to survive a failure, groups need 3 replicas: {first}run {raise}\n");
     }
     text
 }
@@ -323,4 +324,30 @@ fn failure(error: &RecoverError, help: &str) -> Failure {
         _ => help,
     };
     Failure::with_help(exit, printable(&error.to_string()), help)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, FromArgMatches};
+
+    use super::*;
+
+    #[test]
+    fn conclusion_says_how_to_get_three_replicas_back() {
+        let matches = CommonArgs::augment_args(clap::Command::new("recover"))
+            .get_matches_from(["recover", "--addr", "a:1"]);
+        let common = CommonArgs::from_arg_matches(&matches).unwrap();
+        let text = |survivors: &[u32], replicas| {
+            let mut done = Plan::default();
+            (done.lost, done.survivors) = (vec![9], survivors.to_vec());
+            conclusion(&done, &Losses::Slots(0), (false, replicas), &common)
+        };
+        assert!(
+            text(&[1], 1).contains("add nodes, and run `logdrive rebalance --replicas 3"),
+            "{}",
+            text(&[1], 1)
+        );
+        assert!(text(&[1, 2, 3], 1).contains("replicas: run `logdrive rebalance --replicas 3"));
+        assert!(!text(&[1], 3).contains("--replicas"));
+    }
 }

@@ -72,7 +72,11 @@ pub(super) fn mend(
         let Some(why) = mended.unfinished else { return Ok(lost) };
         if !deadline.pause() {
             let what = format!("the groups are recovered, but the catalog is not: {}", printable(&why));
-            return Err(Failure::with_help(Exit::TimedOut, what, REPEAT));
+            let help = format!(
+                "{REPEAT}. If the catalog stays without a leader, run {} first",
+                common.command("cluster rebuild-catalog")
+            );
+            return Err(Failure::with_help(Exit::TimedOut, what, help));
         }
         patience *= 2;
     }
