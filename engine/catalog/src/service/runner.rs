@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use logdrive::api::{Error, GroupEvent};
 use logdrive::levels;
+use logdrive::runtime::PeerAddress;
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
 use super::ages::Ages;
@@ -124,7 +125,7 @@ pub(super) async fn run(shared: Arc<Shared>, host: Rc<dyn Host>) {
         runner.watch_nodes();
         runner.watch_catalog().await;
         // A new leader may have just learned of them.
-        if !runner.unlisted_nodes().is_empty() {
+        if !runner.unlisted_nodes(&runner.host.nodes()).is_empty() {
             runner.watch_nodes();
         }
         inquiry.poll(&runner.host, &mut runner.agent, runner.ranges.reporter.marks);
@@ -294,15 +295,14 @@ impl Runner {
         let nodes = self.host.nodes();
         let listed =
             nodes.iter().map(|known| (known.node.0, Peer::new(&known.client, self.host.is_up(known.node))));
-        self.agent.set_nodes(self.unlisted_nodes().into_iter().chain(listed).collect());
+        self.agent.set_nodes(self.unlisted_nodes(&nodes).into_iter().chain(listed).collect());
         self.agent.excuse(&std::mem::take(&mut *lock(&self.shared.excused)));
         self.bulletins.retain(|node, _| nodes.iter().any(|known| known.node == *node));
         self.watch_bulletins();
     }
 
     /// The host lists a node that its configuration lacks only while the two are connected. It is then down, and not removed.
-    fn unlisted_nodes(&self) -> BTreeMap<u32, Peer> {
-        let listed = self.host.nodes();
+    fn unlisted_nodes(&self, listed: &[PeerAddress]) -> BTreeMap<u32, Peer> {
         self.agent.absent_hosts(|node| {
             listed.iter().all(|known| known.node.0 != node) && self.host.knows(NodeId(node))
         })
