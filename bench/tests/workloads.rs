@@ -30,7 +30,10 @@ fn single_group_gets_all_clients() {
         workspace.run(&format!("run {SMALL} {PATIENT} --groups 1 --clients 30 {timing} --json r.json"), 0);
         let json = workspace.json("r.json");
         let leaders = of_nodes(&json["points"][0]["runs"][0], "/leaders");
-        assert_eq!(leaders, [1.0, 0.0, 0.0], "no leader moves");
+        // With such disks, the first election takes so long that a rival may depose its winner.
+        if leaders != [1.0, 0.0, 0.0] {
+            return Err(format!("the nodes lead {leaders:?} groups"));
+        }
         let writes = number(&json, "/check/acknowledged");
         assert!(writes <= 30.0, "{writes} writes");
         if writes == 30.0 { Ok(()) } else { Err(format!("only {writes} writes")) }
