@@ -300,6 +300,11 @@ fn catalog_goes_on_after_a_recovery() {
             "--seed 95006793 --profile membership --ticks 3000 --dynamic-groups --machine kv --merges --recover --comparisons --core-moves --catalog --levels 8",
             &["catalog: lost keys served again"],
         ),
+        // The only survivor has a damaged snapshot, and loses power between two attempts.
+        (
+            "--seed 17991508680456 --profile default --ticks 3000 --dynamic-groups --machine kv --merges --recover --long-tasks --comparisons --regions --catalog --forgetting --levels 1,5,6,7",
+            &["groups without a survivor", "recoveries interrupted"],
+        ),
         // A sole voter changes its core while the operator asks for its slots.
         (
             "--seed 94007450 --profile network --ticks 3000 --dynamic-groups --machine kv --merges --recover --comparisons --core-moves --regions --catalog --levels 7,8",

@@ -36,6 +36,8 @@ pub(super) const LOCAL_READ: Kind =
 #[derive(Default)]
 pub(super) struct Survived {
     pub(super) groups: Vec<GroupId>,
+    /// The boot of each node that had a usable replica, by group and node.
+    holders: BTreeMap<(GroupId, usize), u64>,
     /// The keys of each intact replica whose group commits nothing, by group and node.
     keys: BTreeMap<(GroupId, usize), u16>,
     /// How far those replicas had applied their logs.
@@ -50,6 +52,11 @@ impl Survived {
     pub(super) fn take(world: &mut World, plan: &RecoveryPlan) -> Survived {
         let groups: Vec<_> =
             world.cluster.directory.ids().filter(|group| has_usable_replica(world, *group)).collect();
+        let places = groups.iter().flat_map(|group| (0..world.nodes()).map(|node| (*group, node)));
+        let holders = places
+            .filter(|(group, node)| is_usable(world, *node, *group))
+            .map(|place| (place, world.cluster.nodes[place.1].boot))
+            .collect();
         let (mut keys, mut applied) = (BTreeMap::new(), BTreeMap::new());
         let is_stuck = |group: &&GroupId| **group != CATALOG && !plan.healthy.contains(group);
         for (&group, node) in groups
@@ -66,7 +73,18 @@ impl Survived {
         }
         let records = world.cluster.directory.ids().map(|group| (group, &world.cluster.directory[group]));
         let dropped = records.filter(|(_, it)| is_dropped(it)).map(|(group, it)| (group, mask([it.owned()])));
-        Survived { groups, keys, applied, dropped: dropped.collect(), named: BTreeSet::new() }
+        Survived { groups, holders, keys, applied, dropped: dropped.collect(), named: BTreeSet::new() }
+    }
+
+    /// Forgets the groups whose states were intact only in memory: each holder has a damaged disk, and has restarted since the first plan.
+    pub(super) fn drop_rotted(&mut self, world: &World) {
+        self.groups.retain(|&group| {
+            let mut holders = self.holders.range((group, 0)..=(group, usize::MAX));
+            has_usable_replica(world, group)
+                || holders.any(|(&(_, node), &then)| {
+                    !world.disk_lied(node) || world.cluster.nodes[node].boot == then
+                })
+        });
     }
 
     /// Takes the files that an attempt has written. If it has ended, its result must list each of them.
@@ -145,13 +163,15 @@ pub(super) fn is_held(world: &World, group: GroupId) -> bool {
 
 /// The same without the replicas of which damage may have left nothing: one that has stopped, or cannot read its first entries.
 fn has_usable_replica(world: &World, group: GroupId) -> bool {
-    (0..world.nodes()).any(|node| {
-        world.replica(node, group).is_some_and(|(core, slot)| {
-            let status = core.group_status(slot);
-            let is_unreadable = status.applied == LogIndex(0) && status.unreadable.is_some();
-            status.raft.last > LogIndex(0)
-                && !(world.disk_lied(node) && (is_unreadable || core.apply_failure(slot).is_some()))
-        })
+    (0..world.nodes()).any(|node| is_usable(world, node, group))
+}
+
+fn is_usable(world: &World, node: usize, group: GroupId) -> bool {
+    world.replica(node, group).is_some_and(|(core, slot)| {
+        let status = core.group_status(slot);
+        let is_unreadable = status.applied == LogIndex(0) && status.unreadable.is_some();
+        status.raft.last > LogIndex(0)
+            && !(world.disk_lied(node) && (is_unreadable || core.apply_failure(slot).is_some()))
     })
 }
 

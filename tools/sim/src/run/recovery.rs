@@ -258,8 +258,8 @@ pub(super) fn attempt_recovery(
         world.faults().iter().filter(|fault| is_disturbed && is_transient(&fault.what)).cloned().collect();
     let mut transport = WorldTransport::new(world, Random::new(random.next_u64()));
     let plan = plan_recovery(&mut transport, &options);
-    if let Some(plan) = plan.as_ref().ok().filter(|_| survived.is_none()) {
-        *survived = Some(Survived::take(transport.world, plan));
+    if let Ok(plan) = &plan {
+        survived.get_or_insert_with(|| Survived::take(transport.world, plan)).drop_rotted(transport.world);
     }
     let mut disturbed = Disturbed { transport, faults, hot: Rc::clone(&hot), random, verdict: Ok(()) };
     options.on_step = Box::new(move |_| hot.set(EXCHANGES_PER_STEP));
