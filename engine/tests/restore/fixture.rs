@@ -4,9 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use logdrive::maintenance::archive::verify;
+use logdrive::runtime::RestoreError;
 use logdrive_testkit::threads::Cluster;
 
-use super::common::{Machines, new_cluster, options, restore_all};
+use super::common::{Machines, new_cluster, options, restore_all, restore_node};
 use super::live::{assert_history, write_history};
 
 const VERSION: u32 = 2;
@@ -32,4 +33,16 @@ fn backups_of_every_version_are_restored() {
             assert_history(&cluster, backup);
         }
     }
+}
+
+#[test]
+fn snapshots_beyond_the_memory_are_refused_before_the_directory_exists() {
+    let (cluster, mut options) = (new_cluster(1, 2, 2), options(None, None));
+    let mut restore_in = |memory_bytes| {
+        options.memory_bytes = Some(memory_bytes);
+        restore_node(&cluster.settings[0], &path(VERSION), &options)
+    };
+    let Err(RestoreError::TooLarge { bytes, memory_bytes: 1 }) = restore_in(1) else { panic!("not refused") };
+    assert!(!cluster.settings[0].dir.exists());
+    assert!(restore_in(bytes).unwrap().bytes > bytes, "entries need not fit");
 }

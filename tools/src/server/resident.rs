@@ -13,6 +13,8 @@ use logdrive_support::allocator;
 /// The resident size, in percent of the limit, from which unallocated memory counts in part, and from which it counts in full.
 const COUNTS_FROM_PERCENT: u64 = 90;
 const COUNTS_FULLY_PERCENT: u64 = 106;
+/// Clients cannot take a node this far above its limit, but the keys that it loads can. By default the kernel kills it at 133 %.
+const WARNS_FROM_PERCENT: u64 = 120;
 /// Below this limit, huge pages are never used. Each thread leaves some of them nearly empty, and the allocator cannot return the empty
 /// parts. Some 80 MiB of those would keep a small node full for good.
 const HUGE_PAGES_FROM_LIMIT: u64 = 512 << 20;
@@ -31,10 +33,19 @@ pub(super) fn watch(limit: u64) -> std::io::Result<()> {
         return Ok(());
     }
     allocator::allow_huge_pages(limit >= HUGE_PAGES_FROM_LIMIT);
-    let mut resident = 0;
+    let (mut resident, mut has_warned) = (0, false);
     let follow = move || {
         loop {
-            std::thread::sleep(step(&mut resident, limit));
+            let pause = step(&mut resident, limit);
+            if !has_warned && resident / WARNS_FROM_PERCENT > limit / 100 {
+                has_warned = true;
+                tracing::warn!(
+                    resident_bytes = resident,
+                    memory_bytes_max = limit,
+                    "the node is far above its memory limit, and the kernel may kill it. Give it more memory; if its keys are in memory, see also docs/operate/store.md"
+                );
+            }
+            std::thread::sleep(pause);
         }
     };
     std::thread::Builder::new().name("memory".to_owned()).spawn(follow).map(drop)

@@ -2,11 +2,14 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use logdrive_testkit::temp_dir;
 use logdrive_testkit_base::wait::wait_for;
-use logdrive_testkit_processes::{Addresses, Cluster, Node, RetryingClient, Shape, edit, logdrive, text};
+use logdrive_testkit_processes::{
+    Addresses, Cluster, Node, RetryingClient, Shape, edit, logdrive, program, text,
+};
 use redis::Commands;
 
 use super::admin::DONE;
@@ -196,4 +199,55 @@ fn bank_in_memory_keeps_its_total_through_backup_and_restore() {
 #[ignore = "long"]
 fn bank_on_disk_keeps_its_total_through_backup_and_restore() {
     bank_comes_back(ON_DISK, IN_MEMORY);
+}
+
+#[test]
+fn restore_and_node_warn_of_keys_beyond_the_memory_limit() {
+    let (parent, shape) = (temp_dir(), |more| Shape { nodes: 1, groups: 1, more, ..Shape::default() });
+    let dir = parent.path().join("backups");
+    let old = Cluster::start(shape(""));
+    old.client().set::<_, _, ()>("key", super::transfers::value(0)).unwrap();
+    back_up(&old.nodes[0].clients, &dir, "0");
+    for (more, warns) in [("", false), ("[clients]\nmemory_bytes_max = 1000\n", true)] {
+        let mut new = prepare_new(shape(more));
+        let node = &mut new.nodes[0];
+        let output = logdrive(&["restore", dir.to_str().unwrap(), "--config", node.config.to_str().unwrap()]);
+        let stderr = text(&output.stderr);
+        assert_eq!(
+            (output.status.code(), stderr.contains("its memory limit is")),
+            (Some(DONE), warns),
+            "{stderr}"
+        );
+        node.spawn(false);
+        node.wait_ready();
+        wait_for("the log", || (node.stderr().contains("far above its memory limit") == warns).then_some(()));
+    }
+}
+
+logdrive_testkit_base::mounting_tests!(snapshots_beyond_the_machines_memory_are_refused);
+
+fn snapshots_beyond_the_machines_memory_are_refused() {
+    let (parent, shape) = (temp_dir(), |more| Shape { nodes: 1, groups: 1, more, ..Shape::default() });
+    let (dir, meminfo) = (parent.path().join("backups"), parent.path().join("meminfo"));
+    let old = Cluster::start(shape(IN_MEMORY));
+    super::transfers::write(&old, 0..200);
+    back_up(&old.nodes[0].clients, &dir, "0");
+    std::fs::write(&meminfo, "MemTotal: 1024 kB\n").unwrap();
+    let on_small_machine = |node: &Node| {
+        let script = r#"mount --bind "$0" /proc/meminfo && exec "$1" restore "$2" --config "$3""#;
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", script]).args([&meminfo, &program(), &dir, &node.config]);
+        let output = command.output().unwrap();
+        (output.status.code(), text(&output.stderr))
+    };
+
+    let new = prepare_new(shape(""));
+    let (code, stderr) = on_small_machine(&new.nodes[0]);
+    assert!(code == Some(2) && stderr.contains("snapshots") && !new.nodes[0].dir.exists(), "{stderr}");
+    succeed(&["restore", dir.to_str().unwrap(), "--config", new.nodes[0].config.to_str().unwrap()]);
+    let with_room = [ON_DISK, "[clients]\nmemory_bytes_max = '1 GiB'\n"].map(|more| prepare_new(shape(more)));
+    for cluster in with_room.iter().chain([&new]) {
+        let (code, stderr) = on_small_machine(&cluster.nodes[0]);
+        assert_eq!(code, Some(DONE), "{stderr}");
+    }
 }

@@ -68,6 +68,17 @@ pub enum RestoreError {
         /// The limit.
         limit: u64,
     },
+    /// The state does not fit in [`RestoreOptions::memory_bytes`](super::RestoreOptions::memory_bytes). Nothing was written.
+    #[error(
+        "the snapshots of this node's groups have {bytes} bytes, but it has {memory_bytes} bytes of memory: add \
+         memory or nodes, or keep the state on disk"
+    )]
+    TooLarge {
+        /// The size of the snapshots.
+        bytes: u64,
+        /// The node's memory.
+        memory_bytes: u64,
+    },
     /// The disk is full, or fails.
     #[error("cannot write {}: {error}. Check the disk and its free space, then repeat the restore", path.display())]
     Write {

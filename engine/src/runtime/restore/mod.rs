@@ -41,7 +41,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A log's record of an entry is at most this many times as long as the entry is in a backup.
 const RECORD_GROWTH_MAX: u64 = 6;
 
-/// What to restore. All nodes of the new cluster need the same options, except for `directories`.
+/// What to restore. All nodes of the new cluster need the same options, except for `directories` and `memory_bytes`.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct RestoreOptions {
@@ -56,6 +56,8 @@ pub struct RestoreOptions {
     pub system_entry: Option<Vec<u8>>,
     /// This node's other drives, as in [`StartOptions::directories`](crate::runtime::StartOptions::directories).
     pub directories: Directories,
+    /// This node's memory, if its state machine is not on disk. The restore is refused if the snapshots of its groups are larger.
+    pub memory_bytes: Option<u64>,
 }
 
 /// A finished restore.
@@ -97,10 +99,16 @@ pub fn restore(
     let layout = Layout::new(settings, reader.info(), options.replicas, &options.voters)?;
     let groups = reader.groups().iter().map(|group| new_group(&layout, options, group));
     let (own, others): (Vec<_>, Vec<_>) = groups.partition(|group| group.members.contains(settings.node));
+    let pieces = own.iter().flat_map(|group| &group.backup.pieces);
+    // Entries may overwrite each other, but every snapshot is loaded whole.
+    let bytes = pieces.clone().filter(|piece| piece.after.is_none()).map(|piece| piece.bytes).sum();
+    if let Some(memory_bytes) = options.memory_bytes.filter(|memory_bytes| *memory_bytes < bytes) {
+        return Err(RestoreError::TooLarge { bytes, memory_bytes });
+    }
     let mut restored = Restored {
         backup: reader.info().clone(),
         groups: own.iter().filter(|group| !is_system_group(group.replica.group)).count() as u64,
-        bytes: own.iter().flat_map(|group| &group.backup.pieces).map(|piece| piece.bytes).sum(),
+        bytes: pieces.map(|piece| piece.bytes).sum(),
         was_done: false,
     };
 

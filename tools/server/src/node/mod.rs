@@ -296,6 +296,7 @@ pub fn restore(program: &Program, args: &restore::Args) -> Result<Exit, Failure>
     // A restore founds a cluster, as a bootstrap does.
     config.engine.bootstrap = true;
     Reloader::new(&config)?.check_exposure(&config)?;
+    set_memory(&mut config);
     set_budget(&mut config);
     os::raise_open_files();
     restore::run(args, &config)

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use logdrive::maintenance::archive::Reader;
 use logdrive::runtime::{RestoreError, RestoreOptions, restore};
+use logdrive::wire::program::Kind;
 use logdrive_catalog::{RestoreRulesError, restore_rules};
 use serde_json::json;
 
@@ -14,7 +15,8 @@ use crate::base::failure::{Exit, Failure};
 use crate::base::output::{count, note, printable, say};
 use crate::base::product::Keyspace;
 use crate::base::units::Bytes;
-use crate::config::NodeConfig;
+use crate::config::{NodeConfig, StoreEngine};
+use crate::memory;
 
 /// Arguments of `restore`.
 #[derive(Debug, clap::Args)]
@@ -39,12 +41,19 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
-    check_program(args, config)?;
+    let kind = check_program(args, config)?;
     let mut options = RestoreOptions::default();
     (options.backup, options.replicas) = (args.backup, args.replicas);
     options.system_entry = Some(logdrive_catalog::Command::Restored.encode());
     let keeps_rules = place_by_rules(args, config, &mut options)?;
     options.directories = config.directories.clone();
+    let (limit, is_in_memory) =
+        (config.resources.memory_bytes_max, config.store.engine == StoreEngine::Memory);
+    // Another program's snapshots may be larger than its state. A directory with a node has an answer of its own.
+    if is_in_memory && kind == Some(Kind::Redis) && !config.has_data() {
+        // A higher limit says that the node will run with more memory than this command has.
+        options.memory_bytes = memory::available_bytes().map(|available| available.max(limit));
+    }
     let (settings, mut progress) = (&config.engine, Progress::start());
     let restored =
         restore(settings, &args.dir, &options, &mut |done, total| progress.show("read", done, total));
@@ -52,8 +61,28 @@ pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
         RestoreError::Archive(error) => backups::failure(error),
         RestoreError::Node(error) => start_failure(&config.program, &error),
         RestoreError::Write { .. } => Failure::with_help(Exit::Failed, error.to_string(), ""),
+        RestoreError::TooLarge { bytes, memory_bytes } => Failure::with_help(
+            Exit::Refused,
+            format!(
+                "this node's snapshots in the backup have {}, but it has only {} of memory for them",
+                Bytes(bytes),
+                Bytes(memory_bytes)
+            ),
+            format!(
+                "nothing was written. {} If the node will have more memory than this command, set `memory_bytes_max` under [clients]",
+                room_advice(config)
+            ),
+        ),
         _ => Failure::with_help(Exit::Refused, error.to_string(), ""),
     })?;
+    if is_in_memory && (1..restored.bytes).contains(&limit) {
+        note(format_args!(
+            "warning: this node's part of the backup has {}, but its memory limit is {}. It may be full or run out of memory when it starts. {}",
+            Bytes(restored.bytes),
+            Bytes(limit),
+            room_advice(config)
+        ));
+    }
     let (backup, node, cluster) = (&restored.backup, settings.node, settings.cluster);
     if args.json {
         say(format_args!(
@@ -104,6 +133,11 @@ pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
+fn room_advice(config: &NodeConfig) -> String {
+    let disk = if config.program.store.is_none() { ", or set `engine = \"disk\"` under [store]" } else { "" };
+    format!("Add memory{disk}. Or restore all nodes into empty directories with a lower --replicas.")
+}
+
 /// Returns whether the new cluster has the backup's rules.
 fn place_by_rules(args: &Args, config: &NodeConfig, options: &mut RestoreOptions) -> Result<bool, Failure> {
     if args.without_rules || !args.dir.is_dir() {
@@ -140,14 +174,15 @@ fn with_unknown(regions: &BTreeMap<u32, String>, nodes: impl Iterator<Item = u32
     nodes.map(|node| (node, regions.get(&node).cloned().unwrap_or_default())).collect()
 }
 
-/// Refuses another program's backup. The restore reports one that cannot be read.
-fn check_program(args: &Args, config: &NodeConfig) -> Result<(), Failure> {
+/// Refuses another program's backup, and returns the kind that it names. The restore reports one that cannot be read.
+fn check_program(args: &Args, config: &NodeConfig) -> Result<Option<Kind>, Failure> {
     let reader = args.dir.is_dir().then(|| Reader::open(&args.dir, args.backup));
-    let Some(Ok(reader)) = reader else { return Ok(()) };
+    let Some(Ok(reader)) = reader else { return Ok(None) };
     config.program.check(reader.info().program.as_ref()).map_err(|mismatch| {
         let what = format!("backup {} in {} {mismatch}", reader.info().number, args.dir.display());
         Failure::with_help(Exit::Refused, what, "")
-    })
+    })?;
+    Ok(reader.info().program.as_ref().map(|agreement| agreement.kind))
 }
 
 #[cfg(test)]
