@@ -140,8 +140,11 @@ fn upgrade_spreads_leaders_over_cores_and_moves_each_once() {
     (cluster.settings(2).cores, cluster.settings(3).cores) = (2, 6);
     // Founders that have met another node do not raise the level by themselves.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    // The lower id dials, and its greeting would wait at the port of a node that has met nobody yet.
-    for id in (1..=3).rev() {
+    for id in 1..=3 {
+        // The greeting of an earlier founder may wait at the port, and would make this one raise the level.
+        let listener = cluster.settings(id).listener.clone().unwrap();
+        listener.set_nonblocking(true).unwrap();
+        while listener.accept().is_ok() {}
         cluster.start_node(id);
         let other = PeerAddress {
             node: NodeId(4),
@@ -152,7 +155,8 @@ fn upgrade_spreads_leaders_over_cores_and_moves_each_once() {
         let Handshake::Hello(hello) = released(1) else { unreachable!() };
         let mut socket = TcpStream::connect(cluster.engine(id).peer_address()).unwrap();
         send(&mut socket, &Handshake::Hello(Hello { node: NodeId(4), to_node: NodeId(id), ..hello }));
-        assert!(matches!(receive(&mut socket), Some(Handshake::Hello(_))));
+        let answer = receive(&mut socket);
+        assert!(matches!(answer, Some(Handshake::Hello(_))), "node {id}: {answer:?}");
         cluster.shutdown(id);
     }
     cluster.start_each(1..=3);
