@@ -289,7 +289,9 @@ const REPLICAS: &[Fault] = &[
         findings: &[("node_down", "Cannot reach node 3")],
         end: |lab| {
             lab.unlist_node_3(2);
-            wait_for_findings(lab.node(1), &[("node_down", "it is a voter, but its address is not listed")]);
+            // Only the catalog still has the address.
+            let evidence = format!("node 3 did not answer: {}", lab.node(3).clients);
+            wait_for_findings(lab.node(1), &[("node_down", &evidence)]);
             lab.start(&[3]);
         },
         ..FAULT

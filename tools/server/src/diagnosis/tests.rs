@@ -304,6 +304,20 @@ fn a_missing_report_is_explained_by_its_cause() {
     assert!(matches!(Answer::of(Some("another"), 2, report(2)), Answer::Error(_)));
 }
 
+#[test]
+fn voter_without_an_address_is_down_unless_a_node_hears_it() {
+    for (is_heard, code) in [(false, "node_down"), (true, "no_report")] {
+        let nodes = [1, 2].map(report).map(|mut report| {
+            (report.peers[1].connected, report.peers[1].in_contact) = (is_heard, is_heard);
+            Node::new(report.node, "db:7001".to_owned(), Answer::Report(Box::new(report)))
+        });
+        let findings = diagnose(&Cluster::new(nodes.into(), ""));
+        let finding = findings.iter().find(|finding| finding.code == code);
+        let text = serde_json::to_string(&finding).unwrap();
+        assert!(text.contains("node 3") && text.contains("its address is not listed"), "{findings:?}");
+    }
+}
+
 const POINTS: &[(&str, Fault, Outcome)] = &[
     ("zones", |it| it.zone = Some("zone-2".to_owned()), Outcome::Fail),
     ("zones", |it| it.host.machine = "2".to_owned(), Outcome::Fail),
