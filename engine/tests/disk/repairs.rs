@@ -67,6 +67,50 @@ fn stopped_leader_hands_over_to_a_follower_that_resumes_later() {
     }
 }
 
+/// Node 2 leads two groups. Node 3 is down, and will need a snapshot of the first.
+fn with_member_behind_in_one_of_two_groups() -> Cluster {
+    let mut setup = Setup { groups: 2, ..with_short_logs(3) };
+    setup.settings.balance_leaders = false;
+    let (mut cluster, _) = with_member_behind(setup);
+    [1, 2].into_iter().for_each(|group| cluster.make_leader(2, group));
+    cluster
+}
+
+#[test]
+fn stopped_leader_hands_over_to_a_follower_that_awaits_a_snapshot_of_another_group() {
+    let mut cluster = with_member_behind_in_one_of_two_groups();
+    cluster.store(2).failures.insert(b"snapshot".to_vec(), u32::MAX);
+    cluster.store(2).failures_are_full_disks = true;
+    cluster.start(3);
+    cluster.run_for(ms(2_000));
+    [1, 2].into_iter().for_each(|node| cluster.store(node).is_full = true);
+    cluster.begin_put(2, 2, 99);
+    cluster.run_until(ms(2_000), |cluster| cluster.find_leader(2) == Some(3));
+    assert_eq!((cluster.count(2, 99), cluster.core(3).snapshot_counters().installed), (Ok(1), 0));
+}
+
+#[test]
+fn file_that_a_member_refuses_gives_way_to_a_group_that_waits_for_room() {
+    let mut cluster = with_member_behind_in_one_of_two_groups();
+    cluster.start_alone(3);
+    cluster.node(3).snapshots.set_capacity(0);
+    cluster.connect_to_all(3);
+    cluster.run_for(ms(20_000));
+    assert_eq!(cluster.core(2).snapshot_counters().written, 1, "the same file is offered again");
+    assert!(cluster.core(2).status().snapshot_bytes > 0);
+
+    cluster.store(2).is_full = true;
+    cluster.store(2).can_recover = true;
+    cluster.begin_put(2, 2, 99);
+    cluster.run_until(ms(5_000), |cluster| cluster.core(2).status().snapshot_bytes == 0);
+    assert_eq!((has_fault(&mut cluster, 2, 2), cluster.find_leader(1)), (Some(DiskFault::Full), Some(2)));
+
+    cluster.store(2).is_full = false;
+    cluster.node(3).snapshots.set_capacity(u64::MAX);
+    cluster.run_until(ms(10_000), |cluster| cluster.core(3).snapshot_counters().installed == 1);
+    [1, 2].into_iter().for_each(|group| cluster.converge(group));
+}
+
 #[test]
 fn failed_sync_triggers_recovery_instead_of_retry() {
     let mut cluster = started(on_disk(1));

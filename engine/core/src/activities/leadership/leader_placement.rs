@@ -99,16 +99,18 @@ impl LeadershipHandler<'_> {
         group.membership().members().filter(is_able).min_by_key(|node| has_declined(*node))
     }
 
-    /// A stopped leader serves nothing. So a voter that is full or draining will do if there is no other: it still serves reads. One that has
-    /// declined is asked again, because it may resume without a word.
+    /// A stopped leader serves nothing. So a voter that is full, draining or behind in other groups will do if there is no other: it still
+    /// serves reads. One that has declined is asked again, because it may resume without a word.
     fn successor_of_stopped(&self, slot: u32) -> Option<NodeId> {
         let (parts, group) = (&*self.parts, &self.rafts[slot as usize]);
         let able = group.membership().members().filter(|node| {
-            is_ready(&parts.peers, &parts.balancer, parts.now, slot, *node, self.parts.config.election_base)
-                && group.peer_caught_up(*node)
+            group.peer_caught_up(*node)
                 && !parts.balancer.has_declined(parts.now, slot, *node, DECLINED_URGENT)
         });
-        able.min_by_key(|node| !parts.peers.takes_leadership(slot, *node))
+        let is_busy = |node| {
+            !is_ready(&parts.peers, &parts.balancer, parts.now, slot, node, parts.config.election_base)
+        };
+        able.min_by_key(|node| (is_busy(*node), !parts.peers.takes_leadership(slot, *node)))
     }
 
     fn start_move(&mut self, slot: u32, to: NodeId) {

@@ -139,8 +139,13 @@ impl StoreHandler<'_> {
             return;
         }
         self.snapshots.stored.next_sweep = self.parts.now.after(heartbeats(&self.parts.config, ASK_AFTER));
+        let count = self.backend.on_disk().store.recoveries_without_room();
+        let lacks_room =
+            std::mem::replace(&mut self.snapshots.stored.recoveries_without_room, count) != count;
         let mut files = std::mem::take(&mut self.snapshots.stored.files);
-        files.retain(|&slot, _| self.needs_files(slot) || !self.delete_files(slot));
+        files.retain(|&slot, _| {
+            self.needs_files(slot) || (!lacks_room && self.may_send_files(slot)) || !self.delete_files(slot)
+        });
         assert!(
             self.snapshots.stored.files.is_empty(),
             "files appeared during a sweep: {}",
@@ -154,9 +159,13 @@ impl StoreHandler<'_> {
         (self.parts.groups[slot].flags.has(SlotFlags::STOPPED) && !resumes_from_store(self.backend, slot))
             || self.parts.problems.is_restoring(slot)
             || self.snapshots.stored.exports.contains_key(&slot)
-            || self.snapshots.uses_slot(slot)
+            || self.snapshots.works_on_slot(slot)
             || self.snapshots.pins.needs_file(slot)
-            || refused_transfers(self.rafts, self.snapshots, slot).next().is_some()
+    }
+
+    /// Whether a member may take a file later. That can be never, so no group must wait for its room. It can be written again.
+    fn may_send_files(&self, slot: u32) -> bool {
+        self.snapshots.uses_slot(slot) || refused_transfers(self.rafts, self.snapshots, slot).next().is_some()
     }
 
     /// Deletes the files that the store has caught up with. Returns false if one is still being read.

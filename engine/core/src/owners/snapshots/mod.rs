@@ -198,14 +198,19 @@ impl Snapshots {
 
     /// Whether any work in progress refers to a slot.
     pub(crate) fn uses_slot(&self, slot: u32) -> bool {
+        self.works_on_slot(slot)
+            || self.groups[slot as usize].is_due
+            || self.transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX))).next().is_some()
+    }
+
+    /// The same without the work that has not begun.
+    pub(crate) fn works_on_slot(&self, slot: u32) -> bool {
         let (state, transfers) = (&self.groups[slot as usize], &self.transfers);
         state.is_busy
-            || state.is_due
             || state.is_uncompacted
             || self.digests.position(slot).is_some()
             || self.incoming.iter().any(|incoming| incoming.origin.slot == slot)
             || transfers.outgoing.iter().any(|outgoing| outgoing.slot == slot)
-            || transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX))).next().is_some()
             || transfers.receiving.iter().any(|receiving| receiving.slot == slot)
     }
 

@@ -37,6 +37,8 @@ pub(crate) struct StoreWork {
     /// Groups that may have files, with the index of the latest.
     pub(crate) files: BTreeMap<u32, LogIndex>,
     pub(crate) next_sweep: Moment,
+    /// The store's count at the last sweep.
+    pub(crate) recoveries_without_room: u64,
     /// The end of the log at which to look for old trailing entries again.
     pub(crate) next_expiry_bytes: u64,
 }

@@ -46,6 +46,7 @@ struct Shared {
     /// a copy, because taking a lock writes to it.
     runs: [Run; RUN_COPIES],
     next_copy: AtomicUsize,
+    recoveries_without_room: AtomicU64,
     id: AtomicU64,
     read_host: OnceLock<ReadHost>,
     reply_bytes: Arc<AtomicU64>,
@@ -80,6 +81,7 @@ impl DiskStore {
             sync_failure: Mutex::new(None),
             runs: std::array::from_fn(|_| Run::default()),
             next_copy: AtomicUsize::new(0),
+            recoveries_without_room: AtomicU64::new(0),
             id: AtomicU64::new(0),
             read_host: OnceLock::new(),
             reply_bytes: Arc::default(),
@@ -161,6 +163,11 @@ impl DiskStore {
         self.shared.runs[self.copy].0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Rises while a group on any core waits for room in the store.
+    pub(crate) fn recoveries_without_room(&self) -> u64 {
+        self.shared.recoveries_without_room.load(Ordering::Relaxed)
+    }
+
     /// Recovers from a failure in the run `failed_in`, unless another core has. Returns the number of the new run.
     pub(super) fn recover(&self, failed_in: u64) -> Option<u64> {
         // Waiting for a slow call would hold up the jobs of all groups.
@@ -169,7 +176,11 @@ impl DiskStore {
             self.shared.runs.iter().map(|run| run.0.try_write().ok()).collect::<Option<_>>()
         })?;
         if *runs[0] == failed_in {
-            attempt(|| self.machine().recover()).ok()?;
+            if let Err(failure) = attempt(|| self.machine().recover()) {
+                let lacks_room = failure.fault == Some(DiskFault::Full);
+                self.shared.recoveries_without_room.fetch_add(lacks_room.into(), Ordering::Relaxed);
+                return None;
+            }
             *self.shared.sync_failure.lock().unwrap_or_else(PoisonError::into_inner) = None;
             runs.iter_mut().for_each(|run| **run += 1);
         }
