@@ -245,6 +245,7 @@ fn snapshots_beyond_the_machines_memory_are_refused() {
     let new = prepare_new(shape(""));
     let (code, stderr) = on_small_machine(&new.nodes[0]);
     assert!(code == Some(2) && stderr.contains("snapshots") && !new.nodes[0].dir.exists(), "{stderr}");
+    assert!(!stderr.contains("--replicas"), "a single node has every group: {stderr}");
     succeed(&["restore", dir.to_str().unwrap(), "--config", new.nodes[0].config.to_str().unwrap()]);
     let with_room = [ON_DISK, "[clients]\nmemory_bytes_max = '1 GiB'\n"].map(|more| prepare_new(shape(more)));
     for cluster in with_room.iter().chain([&new]) {

@@ -135,7 +135,11 @@ pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
 
 fn room_advice(config: &NodeConfig) -> String {
     let disk = if config.program.store.is_none() { ", or set `engine = \"disk\"` under [store]" } else { "" };
-    format!("Add memory{disk}. Or restore all nodes into empty directories with a lower --replicas.")
+    let spread = match config.engine.nodes.len() {
+        0 | 1 => "",
+        _ => " Or restore all nodes into empty directories with a lower --replicas.",
+    };
+    format!("Add memory{disk}.{spread}")
 }
 
 /// Returns whether the new cluster has the backup's rules.
