@@ -14,3 +14,5 @@ pub(crate) const APPLY_ONE: Point = Point("one entry applied in a turn");
 pub(crate) const ONE_PART: Point = Point("one part of a snapshot in a turn");
 /// A merge jumps to the other group's index although that is close.
 pub(crate) const EARLY_JUMP: Point = Point("jumps over short distances");
+/// A member answers a fetch as if it had compacted the first entry.
+pub(crate) const FETCH_MISSED: Point = Point("snapshots in place of fetched entries");

@@ -29,7 +29,7 @@ pub const PLACES: [(&str, &str, u64); 8] = [
 ];
 
 /// All points. The length of [`PLACES`] is part of its type, so that array never grows.
-const POINTS: [(&str, &str, u64); 10] = {
+const POINTS: [(&str, &str, u64); 11] = {
     let [a, b, c, d, e, f, g, h] = PLACES;
     let bundles = ("snapshots in bundles", "buggify: snapshots in bundles", 2);
     [
@@ -43,6 +43,7 @@ const POINTS: [(&str, &str, u64); 10] = {
         h,
         bundles,
         ("jumps over short distances", "buggify: jumps over short distances", 1),
+        ("snapshots in place of fetched entries", "buggify: snapshots in place of fetched entries", 1),
     ]
 };
 

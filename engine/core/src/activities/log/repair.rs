@@ -17,6 +17,7 @@ use super::handler::LogHandler;
 use crate::activities::snapshots::queries::is_getting_snapshot;
 use crate::activities::snapshots::queue::snapshot_over_damage;
 use crate::activities::store::faults::on_snapshot_asked;
+use crate::base::buggify::FETCH_MISSED;
 use crate::base::erased_machine::ErasedMachine;
 use crate::consensus::fitness::{maybe_misplaced, shed_leaders};
 use crate::consensus::step::end_step;
@@ -102,9 +103,11 @@ pub(crate) fn on_fetch(
         parts.counters.dropped += 1;
         return;
     }
-    if first < rafts[slot as usize].first_index() {
+    if first < rafts[slot as usize].first_index()
+        || (first <= parts.groups[slot].applied && parts.log.strikes(FETCH_MISSED))
+    {
         // The entries are compacted. If this member leads, it sends a snapshot instead.
-        let at_least = LogIndex(rafts[slot as usize].first_index().0 - 1);
+        let at_least = LogIndex(rafts[slot as usize].first_index().0 - 1).max(first);
         parts.snapshot_orders.push(SnapshotOrder::Missed { slot, link, at_least });
         return;
     }
