@@ -1,6 +1,8 @@
 //! Syncing a machine on disk, cutting the log up to there, and deleting the files that nobody needs.
 
-use logdrive_shard::{LogIndex, Moment};
+use std::time::Duration;
+
+use logdrive_shard::{LogIndex, Moment, NodeId};
 
 use super::damage::{resumes_from_store, stop_on_disk};
 use super::handler::StoreHandler;
@@ -17,6 +19,8 @@ const EXPIRED_PER_SYNC: u64 = 1_024;
 /// A core is busy if its log grows by this much in one interval between syncs, but by less than its budget divided by this.
 const BUSY_BYTES_MIN: u64 = 1 << 20;
 const BUSY_BUDGET_DIVISOR: u64 = 32;
+/// The least time between two sweeps that delete files for room. The next offer writes such a file again, and the room may not suffice.
+const GIVE_WAY_INTERVAL: Duration = Duration::from_secs(30);
 
 impl StoreHandler<'_> {
     /// Starts a group that the store holds up to `stored`. If recovery got further, it has found a newer file.
@@ -139,12 +143,20 @@ impl StoreHandler<'_> {
             return;
         }
         self.snapshots.stored.next_sweep = self.parts.now.after(heartbeats(&self.parts.config, ASK_AFTER));
+        let (now, stored) = (self.parts.now, &mut self.snapshots.stored);
         let count = self.backend.on_disk().store.recoveries_without_room();
-        let lacks_room =
-            std::mem::replace(&mut self.snapshots.stored.recoveries_without_room, count) != count;
-        let mut files = std::mem::take(&mut self.snapshots.stored.files);
+        let lacks_room = std::mem::replace(&mut stored.recoveries_without_room, count) != count;
+        let makes_room = lacks_room && now >= stored.keeps_offers_until;
+        let mut files = std::mem::take(&mut stored.files);
         files.retain(|&slot, _| {
-            self.needs_files(slot) || (!lacks_room && self.may_send_files(slot)) || !self.delete_files(slot)
+            let gives_way = makes_room && self.are_files_in_vain(slot);
+            if self.needs_files(slot) || (self.may_send_files(slot) && !gives_way) {
+                return true;
+            }
+            if gives_way {
+                self.snapshots.stored.keeps_offers_until = now.after(GIVE_WAY_INTERVAL);
+            }
+            !self.delete_files(slot)
         });
         assert!(
             self.snapshots.stored.files.is_empty(),
@@ -163,7 +175,16 @@ impl StoreHandler<'_> {
             || self.snapshots.pins.needs_file(slot)
     }
 
-    /// Whether a member may take a file later. That can be never, so no group must wait for its room. It can be written again.
+    /// Whether a member has refused a group's file, or needs a newer one that cannot be written. Either can last, so these files give
+    /// way to a group that waits for room.
+    fn are_files_in_vain(&self, slot: u32) -> bool {
+        let members = (slot, NodeId(0))..=(slot, NodeId(u32::MAX));
+        let is_refused = self.snapshots.transfers.refused.range(members).next().is_some();
+        let newest =
+            self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
+        matches!(newest, Ok(Some(_))) && (is_refused || self.parts.problems.has_snapshot_failed(slot))
+    }
+
     fn may_send_files(&self, slot: u32) -> bool {
         self.snapshots.uses_slot(slot) || refused_transfers(self.rafts, self.snapshots, slot).next().is_some()
     }

@@ -39,6 +39,8 @@ pub(crate) struct StoreWork {
     pub(crate) next_sweep: Moment,
     /// The store's count at the last sweep.
     pub(crate) recoveries_without_room: u64,
+    /// Until then, files that may be offered again stay, even if the store lacks room.
+    pub(crate) keeps_offers_until: Moment,
     /// The end of the log at which to look for old trailing entries again.
     pub(crate) next_expiry_bytes: u64,
 }
