@@ -104,11 +104,35 @@ fn file_that_a_member_refuses_gives_way_to_a_group_that_waits_for_room() {
     cluster.begin_put(2, 2, 99);
     cluster.run_until(ms(5_000), |cluster| cluster.core(2).status().snapshot_bytes == 0);
     assert_eq!((has_fault(&mut cluster, 2, 2), cluster.find_leader(1)), (Some(DiskFault::Full), Some(2)));
+    cluster.run_for(ms(50_000));
+    let begun = cluster.core(2).snapshot_counters().begun;
+    assert!((2..=3).contains(&begun), "it is written again, but not for each offer: {begun}");
 
     cluster.store(2).is_full = false;
     cluster.node(3).snapshots.set_capacity(u64::MAX);
     cluster.run_until(ms(10_000), |cluster| cluster.core(3).snapshot_counters().installed == 1);
     [1, 2].into_iter().for_each(|group| cluster.converge(group));
+}
+
+#[test]
+fn stopped_followers_that_store_no_more_entries_let_a_new_leader_serve_reads() {
+    let mut cluster = started(with_short_logs(3));
+    [1, 3].into_iter().for_each(|node| cluster.store(node).is_full = true);
+    for _ in 0..20 {
+        cluster.propose(2, 1, &[&b"#k"[..], &[0; 300]].concat());
+        cluster.run_for(ms(20));
+    }
+    let left = cluster.raft(2, 1);
+    assert!(left.commit < left.last, "{left:?}");
+    // Only node 2 can win the election.
+    cluster.disconnect(1, 3);
+    cluster.restart(2);
+    assert!(cluster.count(1, b'k').is_ok());
+    let commit = cluster.raft(2, 1).commit;
+    assert!(commit > left.last);
+    cluster.begin_put(2, 1, 99);
+    cluster.run_for(ms(1_000));
+    assert_eq!(cluster.raft(2, 1).commit, commit, "they take nothing else");
 }
 
 #[test]

@@ -237,13 +237,14 @@ impl PeerHandler<'_> {
 
     /// Whether this member can store the entries of an append. If not, the append is treated as lost: nothing is acknowledged, and
     /// the leader resends it.
-    fn admit_append(&mut self, slot: u32, prev_index: LogIndex, entries: &Entries<'_>) -> bool {
+    fn admit_append(&mut self, slot: u32, message: &Append, entries: &Entries<'_>) -> bool {
         let bytes = entries.payload_bytes() as u64 + entries.len() as u64 * RECORD_BYTES;
         let hot = &self.parts.groups[slot];
         let is_held_up = hot.flags.has(SlotFlags::REFUSES);
-        let is_at_limit = is_held_up && self.has_used_its_share(slot);
+        let is_at_limit =
+            is_held_up && self.has_used_its_share(slot) && !makes_leader_ready(message, entries);
         let taken = !is_at_limit
-            && self.parts.log.accepts_append(hot, prev_index.0, entries, bytes, &self.parts.settings);
+            && self.parts.log.accepts_append(hot, message.prev_index.0, entries, bytes, &self.parts.settings);
         if !taken {
             self.parts.counters.appends_refused += 1;
         } else if is_held_up {
@@ -310,7 +311,7 @@ impl PeerHandler<'_> {
     #[inline(always)]
     fn on_append(&mut self, link: usize, slot: u32, message: &Append, mut entries: Entries<'_>) {
         let mut message = *message;
-        while message.count > 0 && !self.admit_append(slot, message.prev_index, &entries) {
+        while message.count > 0 && !self.admit_append(slot, &message, &entries) {
             // The leader resends refused entries in one piece. A log that never has room for all of them accepts a prefix, applies
             // it, and so makes room for the rest.
             self.parts.eligibility.note_behind(self.parts.now);
@@ -394,6 +395,13 @@ impl PeerHandler<'_> {
         }
         recheck_leader(self.rafts, &mut self.parts.groups, slot);
     }
+}
+
+/// Whether a new leader serves no reads until these entries are committed: its no-op, and what earlier terms have left before that.
+#[cold]
+fn makes_leader_ready(message: &Append, entries: &Entries<'_>) -> bool {
+    message.prev_index >= message.commit
+        && (message.entry_term < message.term || entries.clone().all(|(kind, _)| kind == EntryKind::Empty))
 }
 
 /// Accounts for the appends in a frame that leaves the log at its limit, or arrives while large writes are paced.
