@@ -17,8 +17,9 @@
 //!
 //! Reads and snapshot writes cannot change the state machine, so a panic there fails only that read or snapshot.
 //!
-//! **Leaders.** A stopped member still votes and stores entries, up to `group_log_bytes_max`. It offers leadership to each voter once, in case that
-//! voter runs a program that can continue, and accepts no transfer itself. If no voter can take over, it remains the leader.
+//! **Leaders.** A stopped member still votes and stores entries, up to `group_log_bytes_max` and what a new leader must commit. It offers
+//! leadership to each voter once, in case that voter runs a program that can continue, and accepts no transfer itself. If no voter can take
+//! over, it remains the leader.
 
 use std::time::Duration;
 

@@ -175,11 +175,14 @@ impl StoreHandler<'_> {
             || self.snapshots.pins.needs_file(slot)
     }
 
-    /// Whether a member has refused a group's file, or needs a newer one that cannot be written. Either can last, so these files give
+    /// Whether all who need a group's file have refused it, or need a newer one that cannot be written. Either can last, so these files give
     /// way to a group that waits for room.
     fn are_files_in_vain(&self, slot: u32) -> bool {
         let members = (slot, NodeId(0))..=(slot, NodeId(u32::MAX));
-        let is_refused = self.snapshots.transfers.refused.range(members).next().is_some();
+        let (transfers, term) = (&self.snapshots.transfers, self.rafts[slot as usize].term());
+        let has_refused = |of| transfers.refused.get(of).is_some_and(|refusal| refusal.term == term);
+        let is_refused = transfers.refused.range(members.clone()).any(|(of, _)| has_refused(of))
+            && transfers.queue.range(members).all(|(of, _)| has_refused(of));
         let newest =
             self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
         matches!(newest, Ok(Some(_))) && (is_refused || self.parts.problems.has_snapshot_failed(slot))
