@@ -99,16 +99,18 @@ fn file_that_a_member_refuses_gives_way_to_a_group_that_waits_for_room() {
     assert_eq!(cluster.core(2).snapshot_counters().written, 1, "the same file is offered again");
     assert!(cluster.core(2).status().snapshot_bytes > 0);
 
-    cluster.store(2).is_full = true;
-    cluster.store(2).can_recover = true;
-    cluster.begin_put(2, 2, 99);
+    // As at the floor, where syncs still succeed.
+    let mut store = cluster.store(2);
+    store.failures.extend([&b"#k"[..], b"recover"].map(|call| (call.to_vec(), u32::MAX)));
+    (store.failures_are_full_disks, store.can_recover) = (true, true);
+    drop(store);
+    cluster.begin_put(2, 2, b'k');
     cluster.run_until(ms(5_000), |cluster| cluster.core(2).status().snapshot_bytes == 0);
     assert_eq!((has_fault(&mut cluster, 2, 2), cluster.find_leader(1)), (Some(DiskFault::Full), Some(2)));
     cluster.run_for(ms(50_000));
-    let begun = cluster.core(2).snapshot_counters().begun;
-    assert!((2..=3).contains(&begun), "it is written again, but not for each offer: {begun}");
+    assert_eq!(cluster.core(2).snapshot_counters().written, 3, "it is written again every 30 seconds");
 
-    cluster.store(2).is_full = false;
+    cluster.store(2).failures.clear();
     cluster.node(3).snapshots.set_capacity(u64::MAX);
     cluster.run_until(ms(10_000), |cluster| cluster.core(3).snapshot_counters().installed == 1);
     [1, 2].into_iter().for_each(|group| cluster.converge(group));

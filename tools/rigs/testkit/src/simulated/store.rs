@@ -130,6 +130,7 @@ impl Backend for SimStore {
     }
 
     fn recover(&self) -> DiskResult<()> {
+        self.check(b"recover")?;
         let mut state = self.state();
         state.check_room()?;
         if !state.can_recover {
