@@ -178,14 +178,16 @@ impl StoreHandler<'_> {
     /// Whether all who need a group's file have refused it, or need a newer one that cannot be written. Either can last, so these files give
     /// way to a group that waits for room.
     fn are_files_in_vain(&self, slot: u32) -> bool {
+        let (group, life) = (self.parts.groups.id(slot), self.parts.log.generation(slot).number());
+        let Ok(Some(newest)) = self.snapshots.store.newest(group, life) else { return false };
         let members = (slot, NodeId(0))..=(slot, NodeId(u32::MAX));
-        let (transfers, term) = (&self.snapshots.transfers, self.rafts[slot as usize].term());
-        let has_refused = |of| transfers.refused.get(of).is_some_and(|refusal| refusal.term == term);
-        let is_refused = transfers.refused.range(members.clone()).any(|(of, _)| has_refused(of))
-            && transfers.queue.range(members).all(|(of, _)| has_refused(of));
-        let newest =
-            self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
-        matches!(newest, Ok(Some(_))) && (is_refused || self.parts.problems.has_snapshot_failed(slot))
+        let (transfers, raft) = (&self.snapshots.transfers, &self.rafts[slot as usize]);
+        let has_refused = |of| transfers.refused.get(of).is_some_and(|refusal| refusal.term == raft.term());
+        let has_failed = self.parts.problems.has_snapshot_failed(slot);
+        let is_too_old = |at_least| newest.index < at_least || newest.index.next() < raft.first_index();
+        (has_failed || transfers.refused.range(members.clone()).any(|(of, _)| has_refused(of)))
+            && (transfers.queue.range(members))
+                .all(|(of, waiting)| has_refused(of) || (has_failed && is_too_old(waiting.wanted.at_least)))
     }
 
     fn may_send_files(&self, slot: u32) -> bool {
