@@ -89,22 +89,31 @@ fn stopped_leader_hands_over_to_a_follower_that_awaits_a_snapshot_of_another_gro
     assert_eq!((cluster.count(2, 99), cluster.core(3).snapshot_counters().installed), (Ok(1), 0));
 }
 
-#[test]
-fn file_that_a_member_refuses_gives_way_to_a_group_that_waits_for_room() {
+fn with_member_that_refuses_its_snapshot() -> Cluster {
     let mut cluster = with_member_behind_in_one_of_two_groups();
     cluster.start_alone(3);
     cluster.node(3).snapshots.set_capacity(0);
     cluster.connect_to_all(3);
-    cluster.run_for(ms(20_000));
-    assert_eq!(cluster.core(2).snapshot_counters().written, 1, "the same file is offered again");
-    assert!(cluster.core(2).status().snapshot_bytes > 0);
+    cluster
+}
 
-    // As at the floor, where syncs still succeed.
+/// As at the floor, where syncs still succeed.
+fn stop_second_group(cluster: &mut Cluster) {
     let mut store = cluster.store(2);
     store.failures.extend([&b"#k"[..], b"recover"].map(|call| (call.to_vec(), u32::MAX)));
     (store.failures_are_full_disks, store.can_recover) = (true, true);
     drop(store);
     cluster.begin_put(2, 2, b'k');
+}
+
+#[test]
+fn file_that_a_member_refuses_gives_way_to_a_group_that_waits_for_room() {
+    let mut cluster = with_member_that_refuses_its_snapshot();
+    cluster.run_for(ms(20_000));
+    assert_eq!(cluster.core(2).snapshot_counters().written, 1, "the same file is offered again");
+    assert!(cluster.core(2).status().snapshot_bytes > 0);
+
+    stop_second_group(&mut cluster);
     cluster.run_until(ms(5_000), |cluster| cluster.core(2).status().snapshot_bytes == 0);
     assert_eq!((has_fault(&mut cluster, 2, 2), cluster.find_leader(1)), (Some(DiskFault::Full), Some(2)));
     cluster.run_for(ms(50_000));
@@ -114,6 +123,23 @@ fn file_that_a_member_refuses_gives_way_to_a_group_that_waits_for_room() {
     cluster.node(3).snapshots.set_capacity(u64::MAX);
     cluster.run_until(ms(10_000), |cluster| cluster.core(3).snapshot_counters().installed == 1);
     [1, 2].into_iter().for_each(|group| cluster.converge(group));
+}
+
+#[test]
+fn old_file_that_cannot_be_renewed_gives_way_to_a_group_that_waits_for_room() {
+    let mut cluster = with_member_that_refuses_its_snapshot();
+    cluster.run_for(ms(2_000));
+    cluster.store(2).failures.insert(b"snapshot".to_vec(), u32::MAX);
+    cluster.store(2).failures_are_full_disks = true;
+    (0..20).for_each(|_| _ = cluster.must_write(1, &[&b"#k"[..], &[0; 300]].concat()));
+    // The refusal does not count in a later term.
+    [1, 2].into_iter().for_each(|node| cluster.make_leader(node, 1));
+    cluster.run_for(ms(20_000));
+    assert!(cluster.core(2).status().snapshot_bytes > 0);
+
+    stop_second_group(&mut cluster);
+    cluster.run_until(ms(5_000), |cluster| cluster.core(2).status().snapshot_bytes == 0);
+    assert_eq!((cluster.core(2).snapshot_counters().written, cluster.find_leader(1)), (1, Some(2)));
 }
 
 #[test]
