@@ -5,6 +5,7 @@ use rustix::process::Signal;
 
 use crate::client::{Client, Command, command};
 use crate::cluster::{Cluster, cap_bytes};
+use crate::options::Options;
 use crate::report::{require, should_stop};
 use crate::workloads::{noise, tags, wait_for_service};
 
@@ -28,39 +29,50 @@ pub(super) fn fill(cluster: &mut Cluster, filler: Filler) -> Result<String> {
     let (options, mut client) = (cluster.options, cluster.client("filler"));
     cluster.wait_for_repairs();
     let (tags, value) = (tags(options), noise(&mut cluster.rng, VALUE_BYTES));
-    // By tag.
-    let mut keys: Vec<Vec<String>> = vec![Vec::new(); tags.len()];
     if filler == Filler::Copies {
-        for (tag, keys) in tags.iter().zip(&mut keys) {
-            keys.push(create_template(&mut client, tag, &value)?);
-        }
+        tags.iter().try_for_each(|tag| create_template(&mut client, tag, &value))?;
     }
-    // If nothing counted it, this would take each node beyond its cap.
-    let offered_bytes = cap_bytes(options) * 5 / 4 * u64::from(options.nodes) / u64::from(options.replicas);
     let (mut accepted_bytes, mut refusals) = (0, 0);
-    for step in 0..(offered_bytes / STEP_BYTES) as usize {
-        let (tag, keys) = (&tags[step % tags.len()], &mut keys[step % tags.len()]);
+    for step in 0..steps(options) {
+        let tag = &tags[step % tags.len()];
         let count = if filler == Filler::Copies { 1 } else { VALUES_PER_STEP };
-        let names: Vec<String> = (0..count).map(|number| format!("{tag}filler{step}-{number}")).collect();
-        let commands: Vec<Command> = names.iter().map(|key| filling(filler, tag, key, &value)).collect();
+        let commands: Vec<Command> =
+            keys(tag, step).take(count).map(|key| filling(filler, tag, &key, &value)).collect();
         match client.pipeline(tag, &commands).iter().all(|outcome| outcome.reply().is_some()) {
             true => (accepted_bytes, refusals) = (accepted_bytes + STEP_BYTES, 0),
             false => refusals += 1,
         }
-        keys.extend(names);
         if refusals == tags.len() || should_stop() {
             break;
         }
     }
     ensure!(accepted_bytes > 0, "the nodes took nothing, so this fault would show nothing");
     let at = restart_from_snapshots(cluster)?;
-    for (tag, keys) in tags.iter().zip(keys).filter(|(_, keys)| !keys.is_empty() && !should_stop()) {
-        let deleted = client.insist(tag, &[[command!["DEL"], keys].concat()]);
-        require("deletes on a full node", deleted).context("the memory stays full")?;
-    }
+    require("deletes on a full node", delete_filler(&mut client)).context("the memory stays full")?;
     require("writes after deletes", wait_for_service(&mut client, options.long_patience()));
     let full = if refusals == tags.len() { " until all groups refused" } else { "" };
     Ok(format!("{} MiB{full}, with a restart of node {}", accepted_bytes >> 20, cluster.hosts[at].node.id))
+}
+
+/// If nothing counted them, this many steps would take each node beyond its cap.
+fn steps(options: &Options) -> usize {
+    let bytes = cap_bytes(options) * 5 / 4 * u64::from(options.nodes) / u64::from(options.replicas);
+    (bytes / STEP_BYTES) as usize
+}
+
+fn keys(tag: &str, step: usize) -> impl Iterator<Item = String> {
+    (0..VALUES_PER_STEP).map(move |number| format!("{tag}filler{step}-{number}"))
+}
+
+/// Deletes every key that [`fill`] may have written.
+pub(crate) fn delete_filler(client: &mut Client) -> Result<()> {
+    let tags = tags(client.options);
+    for (first, tag) in tags.iter().enumerate().take_while(|_| !should_stop()) {
+        let steps = (first..steps(client.options)).step_by(tags.len());
+        let keys = steps.flat_map(|step| keys(tag, step));
+        client.insist(tag, &[command!["DEL", format!("{tag}template")].into_iter().chain(keys).collect()])?;
+    }
+    Ok(())
 }
 
 fn filling(filler: Filler, tag: &str, key: &str, value: &str) -> Command {
@@ -70,14 +82,14 @@ fn filling(filler: Filler, tag: &str, key: &str, value: &str) -> Command {
     }
 }
 
-fn create_template(client: &mut Client, tag: &str, value: &str) -> Result<String> {
+fn create_template(client: &mut Client, tag: &str, value: &str) -> Result<()> {
     let key = format!("{tag}template");
     for batch in 0..VALUES_PER_STEP {
         let fields =
             (0..FIELDS).flat_map(|field| command![batch * FIELDS + field, value[..VALUE_BYTES / FIELDS]]);
         client.insist(tag, &[command!["HSET", key].into_iter().chain(fields).collect()])?;
     }
-    Ok(key)
+    Ok(())
 }
 
 /// Restarts a node that keeps its keys in memory, if there is one, and returns its index.

@@ -15,6 +15,7 @@ use std::sync::Mutex;
 
 use anyhow::{Context, Result};
 
+pub(crate) use self::memory::delete_filler;
 use crate::cluster::{Cluster, Host};
 use crate::operator::Operator;
 use crate::options::Fault;

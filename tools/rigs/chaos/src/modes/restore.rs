@@ -3,6 +3,7 @@
 use anyhow::Result;
 
 use crate::cluster::Cluster;
+use crate::faults::delete_filler;
 use crate::operator::{BACKUPS, Backup};
 use crate::options::{Mode, Options, Store};
 use crate::report::require;
@@ -35,6 +36,10 @@ fn restore(cluster: &mut Cluster, backup: &Backup, load: &Load) -> Result<()> {
     cluster.wait_for_cores(time);
     let writes: usize =
         load.each(|workload| workload.check_restored(&mut client, &backup.during))?.iter().sum();
+    // A backup of full nodes fills the new ones.
+    if cluster.options.faults.iter().any(|fault| fault.fills_memory()) {
+        delete_filler(&mut client)?;
+    }
     wait_for_service(&mut client, time)?;
     cluster.compare_digests(&format!(
         "backup {} is a consistent cut with {writes} checked writes",
