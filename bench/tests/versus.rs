@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::common::{Workspace, assert_environment, number};
 
 const RIVAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/rival.sh");
-const VERSUS: &str = "versus --peers peers --dir data --groups 3 --value 16 --warmup 0.1 --seconds 0.3";
+const VERSUS: &str = "versus --peers peers --dir data --groups 3 --value 16 --warmup 0.1 --seconds 2";
 /// The first row is measured before openraft's turn.
 const TWO_RIVALS: &str =
     "--systems raft-rs,openraft --cases engine --clients 2 --rounds 1 --no-tuning --json r.json";
@@ -79,7 +79,7 @@ fn report_names_the_rows_that_logdrive_loses() {
 fn tuned_rivals_take_turns_under_one_load() {
     let arena = Arena::new();
     arena.run("--systems raft-rs,limit --cases engine --clients 5 --rounds 2 --json r.json", "", 0);
-    let load = " --dir data --groups 3 --clients 5 --value 16 --warmup 0.1 --seconds 0.3";
+    let load = " --dir data --groups 3 --clients 5 --value 16 --warmup 0.1 --seconds 2";
     let calls = arena.workspace.read("calls");
     let calls: Vec<String> =
         calls.lines().map(|call| call.split_once(" peer-").unwrap().1.replace(load, "")).collect();
