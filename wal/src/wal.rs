@@ -548,15 +548,16 @@ impl<D: Disk> Wal<D> {
     pub fn close(mut self, now_nanos: u64) -> Result<(), DiskError> {
         self.share_drive(SharedDrive::default());
         while self.durable < self.last_ticket() {
-            let before = self.durable;
-            self.submit(now_nanos);
+            // `submit` also handles completions. One may leave nothing in flight, but give the next batch its segment.
+            self.news = false;
+            let has_news = self.submit(now_nanos);
             if let Health::Poisoned(error) = &self.health {
                 return Err(error.clone());
             }
             if self.health == Health::OutOfSpace {
                 return Err(self.out_of_space_error());
             }
-            if !self.wait_once(now_nanos) && self.durable == before {
+            if !self.wait_once(now_nanos) && !has_news {
                 return Err(self.stalled_error());
             }
         }

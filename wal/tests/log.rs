@@ -1,8 +1,8 @@
 //! The log on the simulated disk and on the ring: what was acknowledged comes back.
 
 use crate::common::disks::temp_dir;
-use crate::common::logs::{new_log, reopen};
-use crate::common::{Streams, header, payload, settle, small};
+use crate::common::logs::{assert_recovers, new_log, reopen};
+use crate::common::{Streams, append, header, payload, settle, small};
 use logdrive_wal::{Disk, RingDisk, RingOptions, SimDisk, SimOptions, StreamId, Wal};
 
 fn fill<D: Disk>(wal: &mut Wal<D>, model: &mut Streams, rounds: std::ops::Range<u64>) {
@@ -92,6 +92,19 @@ fn closed_with_an_open_batch<D: Disk>(mut wal: Wal<D>) {
         }
     }
     wal.close(5).unwrap();
+}
+
+#[test]
+fn close_waits_for_the_segments_that_its_backlog_needs() {
+    // Each poll moves the end of a segment's preparation by one step of the close.
+    for polls in 0..8 {
+        let ((mut wal, device), mut model) = (new_log(small()), Streams::default());
+        (1..=100).for_each(|index| append(&mut wal, &mut model, 1, index, 4_000).unwrap());
+        wal.submit(0);
+        (0..polls).for_each(|_| _ = wal.poll(0));
+        wal.close(0).unwrap_or_else(|error| panic!("after {polls} polls: {error}"));
+        assert_recovers(&device, small(), &model, "after the close");
+    }
 }
 
 #[test]
