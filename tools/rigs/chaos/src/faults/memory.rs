@@ -67,7 +67,7 @@ fn keys(tag: &str, step: usize) -> impl Iterator<Item = String> {
 /// Deletes every key that [`fill`] may have written.
 pub(crate) fn delete_filler(client: &mut Client) -> Result<()> {
     let tags = tags(client.options);
-    for (first, tag) in tags.iter().enumerate().take_while(|_| !should_stop()) {
+    for (first, tag) in tags.iter().enumerate() {
         let steps = (first..steps(client.options)).step_by(tags.len());
         let keys = steps.flat_map(|step| keys(tag, step));
         client.insist(tag, &[command!["DEL", format!("{tag}template")].into_iter().chain(keys).collect()])?;

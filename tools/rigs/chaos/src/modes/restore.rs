@@ -38,6 +38,7 @@ fn restore(cluster: &mut Cluster, backup: &Backup, load: &Load) -> Result<()> {
         load.each(|workload| workload.check_restored(&mut client, &backup.during))?.iter().sum();
     // A backup of full nodes fills the new ones.
     if cluster.options.faults.iter().any(|fault| fault.fills_memory()) {
+        cluster.compare_digests(&format!("backup {} before any deletes", backup.number));
         delete_filler(&mut client)?;
     }
     wait_for_service(&mut client, time)?;
