@@ -414,6 +414,11 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
             "--seed 94006000 --profile scale --ticks 3000 --on-disk --recover --links-on-demand --levels 8",
             &["last copies set aside by a recovery"],
         ),
+        // A survivor takes a snapshot of uncommitted commands before it is chosen.
+        (
+            "--seed 17994056062500 --profile default --ticks 3000 --dynamic-groups --on-disk --merges --recover --regions --forgetting --levels 8",
+            &["commands that a fenced survivor has compacted"],
+        ),
         // "merges that a survivor has at another index"
         (
             "--seed 8111027 --profile swarm --ticks 1200 --merges --recover --levels 7",

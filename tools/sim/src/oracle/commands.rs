@@ -7,6 +7,7 @@ use logdrive::api::Error;
 use logdrive_shard::{GroupId, LogIndex, Term};
 
 use crate::check::{ChangedSlot, CheckResult, Violation, ensure};
+use crate::cluster::disaster::Refounding;
 use crate::cluster::node::CoreAt;
 use crate::cluster::stores::replica_counter;
 use crate::machine::commands::{Applied, next_digest};
@@ -85,10 +86,13 @@ fn awaits_choice(world: &World, at: CoreAt, group: GroupId) -> bool {
 }
 
 /// Whether the log of a chosen survivor lacks a command, so that a start has replayed it before it found that replica retired.
-fn is_of_retired_replica(world: &World, at: CoreAt, applied: &Applied) -> bool {
-    world.replica(world.node_of(at), applied.group).is_some_and(|(core, slot)| {
+fn is_of_retired_replica(world: &World, refounding: &Refounding, applied: &Applied) -> bool {
+    world.replica(world.node_of(refounding.at), applied.group).is_some_and(|(core, slot)| {
         let (last, term) = (core.group_status(slot).raft.last, core.term_at(slot, applied.index));
-        term.is_none() || term == core.term_at(slot, last)
+        // A survivor may take a snapshot between its fence and the choice.
+        let is_compacted = term.is_none() && applied.index < last && last < refounding.restart;
+        world.mark("commands that a fenced survivor has compacted", is_compacted);
+        !is_compacted && (term.is_none() || term == core.term_at(slot, last))
     })
 }
 
@@ -128,7 +132,7 @@ impl Commands {
         }
         let refounding = world.cluster.disaster.refoundings.get(&group);
         let forced = refounding.filter(|refounding| sequence.kept < index && index < refounding.restart);
-        if forced.is_some_and(|forced| forced.at != core || is_of_retired_replica(world, core, applied)) {
+        if forced.is_some_and(|forced| forced.at != core || is_of_retired_replica(world, forced, applied)) {
             // The rest of the old history, which the new one's snapshot will replace.
             return Ok(());
         }
