@@ -85,11 +85,11 @@ fn awaits_choice(world: &World, at: CoreAt, group: GroupId) -> bool {
     })
 }
 
-/// Whether the log of a chosen survivor lacks a command, so that a start has replayed it before it found that replica retired.
+/// Whether a chosen survivor has a command in neither log nor snapshot: a start replayed it before it found that replica retired.
 fn is_of_retired_replica(world: &World, refounding: &Refounding, applied: &Applied) -> bool {
     world.replica(world.node_of(refounding.at), applied.group).is_some_and(|(core, slot)| {
         let (last, term) = (core.group_status(slot).raft.last, core.term_at(slot, applied.index));
-        // A survivor may take a snapshot between its fence and the choice.
+        // Until its log restarts, a survivor may compact what it has applied since its fence.
         let is_compacted = term.is_none() && applied.index < last && last < refounding.restart;
         world.mark("commands that a fenced survivor has compacted", is_compacted);
         !is_compacted && (term.is_none() || term == core.term_at(slot, last))
