@@ -21,8 +21,8 @@ use crate::admin::cluster::{AdminError, ClusterClient, Deadline, words};
 
 /// How long to search for a group's leader before falling back to another member's view.
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long a list waits for the catalog, whose leader may just be changing.
-const CATALOG_WAIT: Duration = Duration::from_secs(1);
+/// How long a list waits for the catalog, and for a group, whose leader may just be changing.
+const HANDOVER_WAIT: Duration = Duration::from_secs(1);
 
 /// One group in the printed list.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -58,6 +58,25 @@ struct List {
 pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
     let status = cluster.first_status()?;
+    let deadline = Deadline::after(HANDOVER_WAIT);
+    let (list, lacks_catalog) = loop {
+        let (list, lacks_catalog) = look(&mut cluster, status.has_catalog);
+        if list.without_leader == 0 || !list.nodes_unreachable.is_empty() || !deadline.pause() {
+            break (list, lacks_catalog);
+        }
+    };
+    if lacks_catalog {
+        output::note(
+            "the catalog did not answer, so the list lacks voters, slots and keys: `logdrive status` shows whether it has a leader",
+        );
+    }
+    output::print(&if common.json { to_json(&list)? } else { list.table(status.product.keyspace) })?;
+    let is_healthy = list.without_leader == 0 && list.nodes_unreachable.is_empty();
+    Ok(if is_healthy { Exit::Done } else { Exit::Unhealthy })
+}
+
+/// Asks each node once. Also returns whether the catalog has failed to answer.
+fn look(cluster: &mut ClusterClient, has_catalog: bool) -> (List, bool) {
     let mut best: BTreeMap<u64, Row> = BTreeMap::new();
     let (mut reached, mut nodes_unreachable) = (Vec::new(), Vec::new());
     for address in cluster.addresses() {
@@ -78,7 +97,7 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
             Err(error) => nodes_unreachable.push(format!("{address}: {error}")),
         }
     }
-    let deadline = Deadline::after(if status.has_catalog { CATALOG_WAIT } else { Duration::ZERO });
+    let deadline = Deadline::after(if has_catalog { HANDOVER_WAIT } else { Duration::ZERO });
     let catalog = loop {
         let ask = |address: &String| cluster.ask(address, &words(&["CATALOG", "SHOW"], &[])).ok();
         let catalog: Option<(Catalog, IgnoredAny)> = reached.iter().find_map(ask);
@@ -86,11 +105,6 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
             break catalog;
         }
     };
-    if status.has_catalog && catalog.is_none() {
-        output::note(
-            "the catalog did not answer, so the list lacks voters, slots and keys: `logdrive status` shows whether it has a leader",
-        );
-    }
     for (group, record) in catalog.iter().flat_map(|(catalog, _)| catalog.data_groups()) {
         let row = best.entry(group).or_insert(Row { group, ..Row::default() });
         row.voters.clone_from(&record.voters);
@@ -100,10 +114,7 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     }
     let groups: Vec<Row> = best.into_values().collect();
     let without_leader = groups.iter().filter(|row| row.leader == 0).count();
-    let list = List { groups, without_leader, nodes_unreachable };
-    output::print(&if common.json { to_json(&list)? } else { list.table(status.product.keyspace) })?;
-    let is_healthy = list.without_leader == 0 && list.nodes_unreachable.is_empty();
-    Ok(if is_healthy { Exit::Done } else { Exit::Unhealthy })
+    (List { groups, without_leader, nodes_unreachable }, has_catalog && catalog.is_none())
 }
 
 impl List {
