@@ -554,9 +554,7 @@ impl<D: Disk> Wal<D> {
             if let Health::Poisoned(error) = &self.health {
                 return Err(error.clone());
             }
-            if self.health == Health::OutOfSpace {
-                return Err(self.out_of_space_error());
-            }
+            // A log that is out of space still has room for what it has accepted, unless the disk refuses that too.
             if !self.wait_once(now_nanos) && !has_news {
                 return Err(self.stalled_error());
             }

@@ -336,6 +336,31 @@ fn no_room_for_new_segment_refuses_entries_and_recovers() {
 }
 
 #[test]
+fn close_on_full_disk_writes_the_batches_that_fit() {
+    let (mut wal, device) = new_log(small());
+    device.set_capacity((2 + 3) * (64 << 10) - 20_000);
+    let (slot, mut last) = (wal.stream(StreamId(1)), 0);
+    while wal.append(slot, header(last + 1), &payload(1, last + 1, 3900)).is_ok() {
+        last += 1;
+        if wal.admit(16 << 10).is_ok() {
+            settle(&mut wal, &mut 0);
+        }
+    }
+    assert!(wal.durable() < wal.last_ticket());
+    wal.close(0).unwrap();
+    assert_eq!(reopen(&device, small()).1.entries[&1].len() as u64, last);
+}
+
+#[test]
+fn close_names_what_keeps_it_from_a_new_segment() {
+    let (mut wal, device) = new_log(small());
+    let slot = wal.stream(StreamId(1));
+    (1..=100).for_each(|index| _ = wal.append(slot, header(index), &payload(1, index, 4000)).unwrap());
+    device.inject(Fault { times: u32::MAX, ..Fault::next(OpKind::Open, FaultKind::Errno(libc::EMFILE)) });
+    assert_eq!(wal.close(0).unwrap_err().errno, libc::EMFILE);
+}
+
+#[test]
 fn log_opens_on_full_disk() {
     let (mut wal, device) = new_log(small());
     let mut now = 0;

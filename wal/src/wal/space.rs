@@ -13,7 +13,7 @@ pub(super) use self::segment::{Seal, Segment, capacity, directory_bytes_max, sea
 use self::surplus::Surplus;
 use super::Options;
 use crate::buffer::Buffer;
-use crate::disk::FileId;
+use crate::disk::{DiskError, FileId};
 use crate::format::{BLOCK, Lsn, SegmentHeader, SegmentId};
 
 /// A file ready to become a segment: zeroed, allocated or recycled, its name durable, open.
@@ -59,6 +59,8 @@ pub(super) struct Segments {
     over_bytes: u64,
     /// While the disk has no room for another segment, the time of the next attempt.
     pub(super) blocked_until: Option<u64>,
+    /// The error of the last attempt, if it had one.
+    obstacle: Option<DiskError>,
     /// The attempts in a row that missed a file or the directory.
     missed_tries: u32,
     zeros: Option<Buffer>,
@@ -88,6 +90,7 @@ impl Segments {
             budget_bytes,
             over_bytes: 0,
             blocked_until: None,
+            obstacle: None,
             missed_tries: 0,
             zeros: None,
             can_allocate: true,

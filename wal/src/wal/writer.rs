@@ -557,10 +557,6 @@ impl<D: Disk> Wal<D> {
         self.news = true;
         self.wake_reads();
     }
-
-    pub(super) fn out_of_space_error(&self) -> DiskError {
-        DiskError { op: "write", name: self.disk.root(), offset: None, errno: libc::ENOSPC }
-    }
 }
 
 /// Encodes a seal into `out` from a partial header and a directory record. Returns its padded size.

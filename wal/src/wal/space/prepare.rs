@@ -219,6 +219,7 @@ impl<D: Disk> Wal<D> {
             (Ok(Done::Transferred(bytes)), PreparePhase::Zeroing { name, file, offset }) => {
                 let end = offset + u64::from(bytes);
                 if bytes == 0 || !end.is_multiple_of(BLOCK) {
+                    self.segments.obstacle = None;
                     return self.discard_unfinished(name, Some(file), now_nanos);
                 }
                 self.fill(name, file, end);
@@ -251,12 +252,14 @@ impl<D: Disk> Wal<D> {
                 self.segments.prepared.push_back(Prepared { segment_id, file, bytes });
                 self.segments.next_id = segment_id.next();
                 (self.segments.blocked_until, self.segments.missed_tries) = (None, 0);
+                self.segments.obstacle = None;
             }
             (_, PreparePhase::Removing) => {}
             (Err(error), phase) if self.may_prepare_again(&error) => {
                 if self.segments.blocked_until.is_none() {
                     tracing::warn!(%error, "cannot prepare a segment; will retry");
                 }
+                self.segments.obstacle = Some(error);
                 self.retry_prepare_later(phase, now_nanos);
             }
             (Err(error), _) => self.poison(error),
@@ -323,13 +326,15 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// The error for a close that cannot make progress. Usually a write found no space, possibly just a
-    /// header or seal. Otherwise the disk has lost track of an operation.
+    /// The error for a close that cannot make progress. Usually it lacks a segment, or a write found no space,
+    /// possibly just a header or seal. Otherwise the disk has lost track of an operation.
     pub(in crate::wal) fn stalled_error(&self) -> DiskError {
         let is_idle = self.writes.is_empty() && self.segments.is_idle();
-        if is_idle || self.health == Health::OutOfSpace {
-            return self.out_of_space_error();
-        }
-        DiskError { op: "wait", name: self.disk.root(), offset: None, errno: libc::EIO }
+        let (op, errno) = match &self.segments.obstacle {
+            Some(obstacle) if is_idle => return obstacle.clone(),
+            _ if is_idle || self.health == Health::OutOfSpace => ("write", libc::ENOSPC),
+            _ => ("wait", libc::EIO),
+        };
+        DiskError { op, name: self.disk.root(), offset: None, errno }
     }
 }
