@@ -62,6 +62,8 @@ pub(super) struct Files<D: Disk> {
     has_durable_names: bool,
     /// The files that were read or written, by name, each with its version and body.
     known: BTreeMap<&'static str, (Format, Vec<u8>)>,
+    /// The files of a copy that end early, because the disk has failed to read the rest.
+    unreadable: Vec<&'static str>,
 }
 
 impl Files<SimDisk> {
@@ -83,10 +85,15 @@ impl Files<SimDisk> {
             if let Some(format) = formats.iter().find(|format| format.name == name) {
                 let mut bytes = Vec::new();
                 let read = |file: std::fs::File| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes);
-                let read = std::fs::File::open(entry.path()).and_then(read);
-                // What a bad block hides then counts as damage, which a second copy may make up for.
-                if let Some(error) = read.err().filter(|error| error.raw_os_error() != Some(libc::EIO)) {
-                    return Err(NodeError::Io { doing: "cannot read", dir: entry.path(), error });
+                match std::fs::File::open(entry.path()).and_then(read) {
+                    Ok(_) => {}
+                    // What a bad block hides counts as damage, which a second copy may make up for.
+                    Err(error) if error.raw_os_error() == Some(libc::EIO) => {
+                        files.unreadable.push(format.name)
+                    }
+                    Err(error) => {
+                        return Err(NodeError::Io { doing: "cannot read", dir: entry.path(), error });
+                    }
                 }
                 files.write_open(format, file, 0, &bytes)?;
                 files.disk.device().truncate(&name, bytes.len() as u64);
@@ -106,6 +113,7 @@ impl<D: Disk> Files<D> {
             completions: Vec::new(),
             has_durable_names: false,
             known: BTreeMap::new(),
+            unreadable: Vec::new(),
         }
     }
 
@@ -394,6 +402,7 @@ impl<D: Disk> Files<D> {
     }
 
     pub(super) fn damaged(&self, format: &Format, what: &'static str) -> NodeError {
+        let what = if self.unreadable.contains(&format.name) { "the disk cannot read it" } else { what };
         NodeError::Damaged { dir: self.root(), file: format.name, what }
     }
 

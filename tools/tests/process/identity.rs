@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use logdrive_testkit_base::wait::wait_for;
-use logdrive_testkit_processes::{Addresses, Cluster, RetryingClient, Shape, edit};
+use logdrive_testkit_processes::{Addresses, Cluster, RetryingClient, Shape, edit, program};
 
 use super::admin::wait_for_output;
 
@@ -162,4 +163,23 @@ fn restored_backup_is_refused_by_peers() {
     let leaders = |node: usize| cluster.nodes[node].count("leaders");
     wait_for("leaders", || (leaders(1)? + leaders(2)? == cluster.shape.groups).then_some(()));
     assert_eq!(leaders(0), Some(0));
+}
+
+logdrive_testkit_base::mounting_tests!(identity_that_the_disk_cannot_read_is_not_called_truncated);
+
+/// A process's memory has no page at offset 0, so the read fails with EIO.
+fn identity_that_the_disk_cannot_read_is_not_called_truncated() {
+    let mut cluster = Cluster::start(one_node());
+    let node = &mut cluster.nodes[0];
+    node.stop();
+    let script = r#"mount --bind /proc/$$/mem "$0" && exec "$1" serve --config "$2""#;
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", script]).args([
+        &node.dir.join("identity"),
+        &program(),
+        &node.config,
+    ]);
+    node.spawn_command(command);
+    assert_eq!(node.wait_end().code(), Some(3), "{}", node.stderr());
+    assert_says(&node.stderr(), &["identity is damaged (the disk cannot read it)"]);
 }
