@@ -163,6 +163,9 @@ pub struct Update {
     /// From feature level 8 on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) custody: Option<CustodyStep>,
+    /// The ids of removed groups are joined into runs. From feature level 8 on.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) packs_removed: bool,
     /// What the policy has decided.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) steps: Vec<Step>,

@@ -2,6 +2,7 @@
 
 mod custody;
 mod homes;
+mod removed;
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +49,9 @@ pub struct Catalog {
     requests: BTreeMap<u64, (u64, Range<u64>)>,
     /// A late report must not bring these back.
     removed: BTreeSet<u64>,
+    /// Nor these. From feature level 8 on.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    removed_runs: removed::Runs,
     /// The removed groups that a recovery has found without a replica. They may have had slots.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) lost: BTreeSet<u64>,
@@ -191,7 +195,7 @@ impl Catalog {
         };
         let reply = command.ok_or(Refusal::Malformed).and_then(|command| self.execute(command));
         let Some(mut missing) = reported else { return to_json(&reply) };
-        missing.retain(|group| !self.groups.contains_key(group) && !self.removed.contains(group));
+        missing.retain(|group| !self.groups.contains_key(group) && !self.is_removed(*group));
         to_json(&missing)
     }
 
@@ -229,6 +233,7 @@ impl Catalog {
             operations: self.operations.clone(),
             requests: self.requests.clone(),
             removed: self.removed.clone(),
+            removed_runs: self.removed_runs.clone(),
             lost: self.lost.clone(),
             rules: self.rules.clone(),
             custody: self.custody.clone(),
@@ -266,7 +271,7 @@ impl Catalog {
             return false;
         }
         let Some(known) = self.groups.get(&group) else {
-            return !self.removed.contains(&group) && self.taken_by(group, report).is_none();
+            return !self.is_removed(group) && self.taken_by(group, report).is_none();
         };
         let differs = !known.has_range_of(report)
             || known.voters != report.voters
@@ -285,7 +290,7 @@ impl Catalog {
 
     /// The record with the first slot of an unknown and later group, ended there. It stands in for the report of a parent that is lost.
     pub(crate) fn trimmed_for(&self, group: u64, report: &GroupRecord) -> Option<(u64, GroupRecord)> {
-        let is_unknown = !self.groups.contains_key(&group) && !self.removed.contains(&group);
+        let is_unknown = !self.groups.contains_key(&group) && !self.is_removed(group);
         let lower = is_unknown.then(|| self.taken_by(group, report))??;
         let known = &self.groups[&lower];
         let slots = known.slots.start..report.slots.start;
@@ -453,6 +458,9 @@ impl Catalog {
         for group in removed {
             self.set_group(group, None);
             self.removed.insert(group);
+        }
+        if update.packs_removed {
+            self.pack_removed();
         }
         self.take_steps(update.steps);
     }

@@ -5,6 +5,7 @@ use logdrive::kv::slots::Split;
 use logdrive::node::LEVEL_MAX;
 use logdrive::{GroupId, NodeId};
 use logdrive_catalog::{CATALOG_GROUPS, Change, Command, Phase};
+use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, NODES};
 
@@ -280,5 +281,28 @@ fn early_move_of_group_1_founds_one_catalog() {
         cluster
             .until("the catalog on the new voters", |cluster| cluster.hosts(CATALOG_GROUPS.start) == [4, 5]);
         cluster.check();
+    }
+}
+
+#[test]
+fn ids_of_removed_groups_take_one_run_from_level_8_and_stay_removed() {
+    for level in [7, LEVEL_MAX] {
+        let mut cluster = Cluster::unfounded(level);
+        cluster.until("a catalog", |cluster| cluster.catalog().is_some_and(|it| it.groups.len() == 3));
+        let ids = [(); 5].map(|()| cluster.perform(Change::Create { voters: vec![4, 5] }).new_group.unwrap());
+        let before = cluster.catalog().unwrap().groups.clone();
+        for at in [2, 0, 1, 4] {
+            assert_eq!(cluster.perform(Change::Remove { group: ids[at] }).phase, Phase::Done);
+        }
+        let mut catalog = cluster.catalog().unwrap().clone();
+        let (runs, singles) = match level {
+            7 => (Value::Null, json!([ids[0], ids[1], ids[2], ids[4]])),
+            _ => (json!({ ids[0].to_string(): ids[2], ids[4].to_string(): ids[4] }), json!([])),
+        };
+        let stored = json!(catalog);
+        assert_eq!((&stored["removed_runs"], &stored["removed"]), (&runs, &singles));
+
+        catalog.apply(format!("LDCATOP1{}", json!({ "update": { "groups": before } })).as_bytes());
+        assert_eq!(ids.map(|id| catalog.groups.contains_key(&id)), [false, false, false, true, false]);
     }
 }

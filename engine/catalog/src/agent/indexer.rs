@@ -10,7 +10,7 @@ use super::{Action, Agent, Job, Peer, Reports, stalls};
 use crate::CATALOG_GROUPS;
 use crate::bulletin::{GroupReport, NodeOverview, Overview};
 use crate::command::{Command, Update};
-use crate::operation::Phase;
+use crate::operation::{Outcome, Phase};
 use crate::plan::waits_of;
 use crate::record::NodeRecord;
 use crate::rule::{Rule, RuleOverview};
@@ -40,6 +40,8 @@ impl Agent {
         update.last_group = if catalog.last_group < reserved { reserved } else { 0 };
         update.queues_splits = self.has_limits && !catalog.queues_splits;
         update.has_keys = self.options.has_keys && !catalog.has_keys;
+        update.packs_removed =
+            self.heir.has_level && update.outcomes.values().any(|it| *it == Outcome::Removed);
         let stalls = self.find_stalls(now, catalog, &reports);
         self.end_stalls(now, &stalls, &mut update);
         let own = &self.own.leads[&group.0];

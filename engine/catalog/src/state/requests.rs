@@ -106,10 +106,7 @@ impl Catalog {
     }
 
     fn record(&self, group: u64) -> Result<&GroupRecord, Refusal> {
-        self.groups
-            .get(&group)
-            .filter(|_| !self.removed.contains(&group))
-            .ok_or(Refusal::NoSuchGroup { group })
+        self.groups.get(&group).filter(|_| !self.is_removed(group)).ok_or(Refusal::NoSuchGroup { group })
     }
 
     pub(super) fn begin(&mut self, mut change: Change) -> Result<(), Refusal> {
