@@ -9,7 +9,7 @@ use super::transport::{Transport, TransportError};
 use crate::api::Error;
 use crate::ids::CoreId;
 use crate::wire::maintenance::backup::HaveEnded;
-use crate::wire::maintenance::common::{Describe, Description};
+use crate::wire::maintenance::common::{Describe, Description, Memory};
 use crate::wire::maintenance::{Question, decode};
 
 /// How long a core may take to answer an ordinary question.
@@ -75,4 +75,20 @@ pub(super) fn describe(
     };
     let answers = nodes.iter().zip(ask(transport, &questions, patience));
     answers.map(|(&node, answer)| (node, answer.and_then(|found| check(node, found)))).collect()
+}
+
+/// Why a node that was [`met`], but that the transport does not list, is not asked.
+pub(super) const UNLISTED: &str =
+    "the node that was asked has neither a connection to it nor its address, so it may still run";
+
+/// The nodes that any of these has ever been connected to, unless one knows them as removed. A node may list another only while the two
+/// are connected, and one that is merely down can have the latest writes.
+pub(super) fn met<'a>(memories: impl Iterator<Item = &'a Memory> + Clone) -> BTreeSet<NodeId> {
+    let removed = BTreeSet::from_iter(memories.clone().flat_map(|memory| &memory.removed));
+    memories
+        .flat_map(|memory| &memory.met)
+        .filter(|node| !removed.contains(node))
+        .copied()
+        .map(NodeId)
+        .collect()
 }

@@ -149,7 +149,7 @@ fn failure(error: BackupError) -> Failure {
         BackupError::Archive(error) => return backups::failure(error),
         BackupError::Incomplete { .. } | BackupError::TooFewNodes { .. } => (
             Exit::Unhealthy,
-            "`logdrive doctor` shows what is wrong. Then repeat this command: it keeps what it has copied. --partial backs up the groups that are up",
+            "`logdrive doctor` shows what is wrong. Then repeat this command: it keeps what it has copied. `logdrive node remove` drops a silent node that was retired. --partial backs up the groups that are up",
         ),
         BackupError::TooSlow { .. } => (Exit::Failed, "repeat this command with a higher --rate"),
         _ => (Exit::Failed, ""),

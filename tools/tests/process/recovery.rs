@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use logdrive_testkit_base::wait::{rerun_if_disturbed, retry, wait_for};
-use logdrive_testkit_processes::{Cluster, Node, Shape, logdrive, program, text};
+use logdrive_testkit_processes::{Cluster, Node, Shape, edit, logdrive, program, text};
 use redis::Commands;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -415,4 +415,59 @@ fn group_with_all_copies_damaged_continues_before_the_damage() {
     restart(&mut cluster, &[0, 1, 2]);
     wait_for_no_findings(&cluster.nodes[0]);
     settle(&cluster);
+}
+
+/// Restarts these nodes without node 3 in their configurations.
+fn unlist_node_3(cluster: &mut Cluster, nodes: &[usize]) {
+    let Node { peers, clients, .. } = &cluster.nodes[2];
+    let entry = format!("[[nodes]]\nid = 3\nclients = \"{clients}\"\npeers = \"{peers}\"\n");
+    for &at in nodes {
+        cluster.nodes[at].stop();
+        edit(&cluster.nodes[at].config, &entry, "");
+    }
+    restart(cluster, nodes);
+}
+
+#[test]
+#[ignore = "long"]
+fn node_that_no_configuration_lists_counts_for_backups_and_recoveries_until_it_is_removed() {
+    let mut cluster = start(3, 2, "");
+    write(&cluster, "a");
+    settle(&cluster);
+    destroy(&mut cluster, &[2]);
+    unlist_node_3(&mut cluster, &[0, 1]);
+    let backup = format!("backup {}", cluster.nodes[0].dir.with_file_name("backups").display());
+    expect(&cluster, &backup, DONE, "node 3 did not answer");
+    expect(&cluster, "recover --dry-run", UNWELL, "node 3 does not answer");
+
+    recover(&cluster, "--lost 3", DONE);
+    recover(&cluster, "", DONE);
+    assert!(!expect(&cluster, &backup, DONE, "is complete").contains("did not answer"));
+    assert_eq!(read(&cluster), "a".repeat(PARTS));
+}
+
+/// Node 1 lists node 3 only while the two are connected.
+#[test]
+#[ignore = "long"]
+fn stopped_node_that_the_survivor_does_not_list_is_not_left_out_unless_it_is_named() {
+    let mut cluster = start(3, 2, "");
+    unlist_node_3(&mut cluster, &[0]);
+    wait_until_whole(&cluster, 3);
+    write(&cluster, "a");
+    settle(&cluster);
+    cluster.nodes[0].stop();
+    write(&cluster, "b");
+    cluster.nodes[2].kill();
+    destroy(&mut cluster, &[1]);
+    restart(&mut cluster, &[0]);
+
+    expect(&cluster, "recover --lost 2 --yes", UNWELL, "node 3 does not answer");
+    restart(&mut cluster, &[2]);
+    assert_eq!(read(&cluster), "b".repeat(PARTS));
+
+    cluster.wait_for_equal_digests_of(&[0, 2]);
+    destroy(&mut cluster, &[2]);
+    recover(&cluster, "--lost 2,3", DONE);
+    assert_eq!(read(&cluster), "b".repeat(PARTS));
+    assert_eq!(recover(&cluster, "", DONE)["done"]["groups"], json!([]), "both are removed");
 }

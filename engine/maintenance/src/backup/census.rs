@@ -7,7 +7,7 @@ use logdrive_shard::{GroupId, NodeId};
 
 use super::api::BackupError;
 use crate::archive::Source;
-use crate::ask::{Place, ask, ask_if_known, describe, for_nodes};
+use crate::ask::{Place, UNLISTED, ask, ask_if_known, describe, for_nodes, met};
 use crate::ids::CoreId;
 use crate::transport::{Transport, TransportError};
 use crate::wire::maintenance::backup::{Census, Departure, Replica, Survey, SurveyPart};
@@ -159,6 +159,9 @@ impl Nodes {
                 self.down.extend(standing.history.down.iter().copied().map(GroupId));
             }
         }
+        let met = met(memories.iter().filter(|(node, _)| !self.silent.contains_key(node)).map(|it| it.1));
+        let unlisted = met.into_iter().filter(|node| !self.ids.contains(node));
+        self.silent.extend(unlisted.map(|node| (node, UNLISTED.to_owned())));
         if memories.len() == answering.len() {
             let is_met = |node: &NodeId| {
                 memories.contains_key(node) || memories.values().any(|it| it.met.contains(&node.0))

@@ -7,7 +7,7 @@ use logdrive_shard::{GroupId, NodeId, Random};
 use super::survey::ask_all;
 use super::types::{RecoverError, RecoveryPlan};
 use crate::api::is_system_group;
-use crate::ask::{PATIENCE, ask_if_known, for_nodes};
+use crate::ask::{PATIENCE, ask_if_known, for_nodes, met};
 use crate::transport::Transport;
 use crate::wire::history::{History, RECOVERIES_MAX};
 use crate::wire::maintenance::common::{Adopt, Invite, Memory, Recall};
@@ -44,6 +44,11 @@ impl Memories {
     fn latest(&self) -> Option<(NodeId, &History)> {
         let histories = self.0.iter().map(|(node, memory)| (*node, &memory.standing.history));
         histories.reduce(|best, other| if other.1.descends_from(best.1.id()) { other } else { best })
+    }
+
+    /// See [`met`].
+    pub(super) fn met(&self) -> BTreeSet<NodeId> {
+        met(self.0.iter().map(|(_, memory)| memory))
     }
 
     /// How many earlier recoveries they remember.

@@ -35,7 +35,7 @@ pub use self::types::{
     GroupRecovery, HinderedGroup, KeySpan, RecoverError, RecoverOptions, RecoveryPlan, SetAside,
     SplitArgument,
 };
-use super::ask::{PATIENCE, Place, describe};
+use super::ask::{PATIENCE, Place, UNLISTED, describe};
 use super::jump::recovery_start;
 use super::transport::Transport;
 use crate::ids::CoreId;
@@ -228,6 +228,10 @@ impl<'a> Run<'a> {
             found.push((node, answer.map_err(|error| RecoverError::Unreachable { node, error })?));
         }
         let memories = Memories::recall(transport, &nodes)?;
+        let unlisted = &memories.met() - &all;
+        if let Some(&node) = unlisted.iter().find(|node| !options.lost.contains(node)) {
+            return Err(RecoverError::Unreachable { node, error: UNLISTED.into() });
+        }
         let (mut cores, mut election) = (Vec::new(), Duration::from_millis(POLLS_PER_ELECTION.into()));
         for &(node, ref found) in &found {
             if let Some(&gone) = options.lost.iter().find(|gone| found.in_contact.contains(&gone.0)) {
@@ -242,7 +246,7 @@ impl<'a> Run<'a> {
             election = election
                 .max(Duration::from_millis(found.election_base_ms.saturating_add(found.election_spread_ms)));
         }
-        let has_lost_members = !lost.is_empty();
+        let has_lost_members = !lost.is_empty() || !unlisted.is_empty();
         Ok(Run {
             transport,
             options,

@@ -86,7 +86,7 @@ async fn try_remove(node: &Node, authenticator: &Authenticator, gone: NodeId) ->
     if node.known_nodes.is_removed(gone) {
         return Ok(());
     }
-    if !node.known_nodes.ids().contains(&gone) {
+    if !is_removable(node, authenticator, gone) {
         return Err(RemoveNodeError::NoSuchNode { node: gone });
     }
     check_groups(node, gone).await?;
@@ -94,6 +94,13 @@ async fn try_remove(node: &Node, authenticator: &Authenticator, gone: NodeId) ->
     tracing::info!(peer = gone.0, "a node was removed");
     spread(node);
     Ok(())
+}
+
+/// Backups and recoveries count a node that this one has met, even if its address is forgotten.
+fn is_removable(node: &Node, authenticator: &Authenticator, other: NodeId) -> bool {
+    let is_known =
+        node.known_nodes.ids().contains(&other) || authenticator.identity.peers.met().contains(&other);
+    is_known && !node.known_nodes.is_removed(other)
 }
 
 /// Passes a request of a backup or a recovery to the core, unless it changes the data directory.
@@ -140,8 +147,7 @@ async fn exclude(node: &Node, authenticator: &Authenticator, lost: Vec<u32>) -> 
     if lost.contains(&node.settings.node.0) {
         return Err(RemoveNodeError::Itself { node: node.settings.node });
     }
-    let known = node.known_nodes.ids();
-    for gone in lost.into_iter().map(NodeId).filter(|gone| known.contains(gone)) {
+    for gone in lost.into_iter().map(NodeId).filter(|gone| is_removable(node, authenticator, *gone)) {
         authenticator.identity.remove_node(gone).await?;
         tracing::warn!(peer = gone.0, "a lost node was removed by force");
     }

@@ -41,7 +41,7 @@ const UNCHANGED: &str = "nothing was changed";
 pub(crate) struct Args {
     /// The nodes that are gone for good. They are removed, and their ids can never be used again.
     ///
-    /// Leave it out if all nodes run: after a start from copies, or for a group whose copies are all damaged.
+    /// Name also those that were shut down without `node remove`. Leave it out if all nodes run: after a start from copies, or for a group whose copies are all damaged.
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = node_number())]
     lost: Vec<u32>,
     /// Serve the hash slots, key ranges or plain groups that have no survivor again, without their data. Otherwise they stay down.
@@ -86,7 +86,8 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let product = status.product;
     for node in lost.iter().filter(|node| cluster.nodes().iter().all(|known| known.node != **node)) {
         output::note(format_args!(
-            "node {node} is not in the cluster: it was removed already, or never existed"
+            "node {} does not list node {node}: that is down and not in its configuration, was removed already, or never existed",
+            status.node
         ));
     }
     let before = match Survey::take(&mut cluster, &product, &lost) {
