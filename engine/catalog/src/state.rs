@@ -49,9 +49,9 @@ pub struct Catalog {
     requests: BTreeMap<u64, (u64, Range<u64>)>,
     /// A late report must not bring these back.
     removed: BTreeSet<u64>,
-    /// Nor these. From feature level 8 on.
+    /// Nor these, from feature level 8 on: the first and the last id of each run. Ids are given out in order, so runs are few.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    removed_runs: removed::Runs,
+    removed_runs: BTreeMap<u64, u64>,
     /// The removed groups that a recovery has found without a replica. They may have had slots.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) lost: BTreeSet<u64>,

@@ -1,11 +1,6 @@
 //! The ids of removed groups, which a late report must not bring back.
 
-use std::collections::BTreeMap;
-
 use super::Catalog;
-
-/// The first and the last id of each run of removed groups. Ids are given out in order, so most runs end at a group that is still there.
-pub(super) type Runs = BTreeMap<u64, u64>;
 
 impl Catalog {
     pub(super) fn is_removed(&self, group: u64) -> bool {
