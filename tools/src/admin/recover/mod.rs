@@ -86,7 +86,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let product = status.product;
     for node in lost.iter().filter(|node| cluster.nodes().iter().all(|known| known.node != **node)) {
         output::note(format_args!(
-            "node {} does not list node {node}: that is down and not in its configuration, was removed already, or never existed",
+            "node {} does not list node {node}; it is removed if a survivor knows it and has not removed it already",
             status.node
         ));
     }
