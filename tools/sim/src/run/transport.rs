@@ -119,10 +119,12 @@ fn answer_for_runtime(world: &mut World, node: usize, request: &[u8]) -> Option<
     let mut standing = cluster.disaster.standing(node);
     if let Some(Recall) = request.question() {
         let met = cluster.nodes.iter().map(|node| node.id.0).collect();
+        let lost = cluster.disaster.lost.iter().filter(|_| cluster.disaster.informed.contains(&node));
         return Some(encode(&Memory {
             level: cluster.nodes[node].level,
             standing,
             met,
+            removed: lost.map(|node| node.0).collect(),
             ..Memory::default()
         }));
     }
