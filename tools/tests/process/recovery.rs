@@ -417,10 +417,10 @@ fn group_with_all_copies_damaged_continues_before_the_damage() {
     settle(&cluster);
 }
 
-/// Restarts these nodes without node 3 in their configurations.
-fn unlist_node_3(cluster: &mut Cluster, nodes: &[usize]) {
-    let Node { peers, clients, .. } = &cluster.nodes[2];
-    let entry = format!("[[nodes]]\nid = 3\nclients = \"{clients}\"\npeers = \"{peers}\"\n");
+/// Restarts these nodes without the last one in their configurations.
+fn unlist_last_node(cluster: &mut Cluster, nodes: &[usize]) {
+    let Node { id, peers, clients, .. } = cluster.nodes.last().unwrap();
+    let entry = format!("[[nodes]]\nid = {id}\nclients = \"{clients}\"\npeers = \"{peers}\"\n");
     for &at in nodes {
         cluster.nodes[at].stop();
         edit(&cluster.nodes[at].config, &entry, "");
@@ -435,7 +435,7 @@ fn node_that_no_configuration_lists_counts_for_backups_and_recoveries_until_it_i
     write(&cluster, "a");
     settle(&cluster);
     destroy(&mut cluster, &[2]);
-    unlist_node_3(&mut cluster, &[0, 1]);
+    unlist_last_node(&mut cluster, &[0, 1]);
     let backup = format!("backup {}", cluster.nodes[0].dir.with_file_name("backups").display());
     expect(&cluster, &backup, DONE, "node 3 did not answer");
     expect(&cluster, "recover --dry-run", UNWELL, "node 3 does not answer");
@@ -451,7 +451,7 @@ fn node_that_no_configuration_lists_counts_for_backups_and_recoveries_until_it_i
 #[ignore = "long"]
 fn stopped_node_that_the_survivor_does_not_list_is_not_left_out_unless_it_is_named() {
     let mut cluster = start(3, 2, "");
-    unlist_node_3(&mut cluster, &[0]);
+    unlist_last_node(&mut cluster, &[0]);
     wait_until_whole(&cluster, 3);
     write(&cluster, "a");
     settle(&cluster);
@@ -470,4 +470,32 @@ fn stopped_node_that_the_survivor_does_not_list_is_not_left_out_unless_it_is_nam
     recover(&cluster, "--lost 2,3", DONE);
     assert_eq!(read(&cluster), "b".repeat(PARTS));
     assert_eq!(recover(&cluster, "", DONE)["done"]["groups"], json!([]), "both are removed");
+}
+
+#[test]
+#[ignore = "long"]
+fn node_that_no_configuration_lists_counts_for_a_rebuild_of_the_catalog_until_it_is_removed() {
+    let mut cluster = start(4, 2, "");
+    wait_until_whole(&cluster, 4);
+    done(&cluster, "node drain 4 --replicas --wait");
+    destroy(&mut cluster, &[3]);
+    unlist_last_node(&mut cluster, &[0, 1, 2]);
+    let await_refusal = |cluster: &Cluster, code: &str| {
+        retry("the refusal", || {
+            let mut node = cluster.nodes[0].connect().ok_or("no connection")?;
+            let answer = redis::cmd("LOGDRIVE").arg("CATALOG").arg("REBUILD").exec(&mut node);
+            let is_expected = answer.as_ref().is_err_and(|refusal| refusal.code() == Some(code));
+            if is_expected { Ok(()) } else { Err(format!("{answer:?}")) }
+        });
+    };
+    wait_until_whole(&cluster, 3);
+    cluster.nodes[2].kill();
+    await_refusal(&cluster, "MINORITY");
+
+    restart(&mut cluster, &[2]);
+    wait_until_whole(&cluster, 3);
+    done(&cluster, "node remove 4");
+    cluster.nodes[..3].iter_mut().for_each(Node::kill);
+    restart(&mut cluster, &[0, 1]);
+    await_refusal(&cluster, "HASCATALOG");
 }

@@ -1,6 +1,8 @@
 //! LOGDRIVE CATALOG: reads and changes the cluster's catalog.
 
-use logdrive::runtime::CoreClient;
+use std::collections::BTreeSet;
+
+use logdrive::runtime::{CoreClient, Scope};
 use logdrive_catalog::{CatalogService, Command, LEVEL_WITH_CATALOG};
 use serde_json::json as object;
 
@@ -67,7 +69,7 @@ pub(super) async fn perform(
             .discard(client, logdrive::GroupId(group))
             .await
             .map(|()| json(&object!({ "node": client.node().0 }))),
-        CatalogRequest::Rebuild { force: false } if !hears_majority(client) => {
+        CatalogRequest::Rebuild { force: false } if !hears_majority(client).await => {
             return Err(refuse(
                 "MINORITY",
                 "this node hears no majority of the nodes, and the catalog may be alive on the others; pass --force only if they are gone for good",
@@ -86,8 +88,10 @@ pub(super) async fn perform(
     result.map_err(|error| refusal(client, error))
 }
 
-fn hears_majority(client: &CoreClient) -> bool {
-    let nodes = client.nodes();
-    2 * nodes.iter().filter(|known| known.node == client.node() || client.hears(known.node)).count()
-        > nodes.len()
+/// A node that this one has met counts until it is removed, even if it is listed only while the two are connected.
+async fn hears_majority(client: &CoreClient) -> bool {
+    let reading = client.measure(Scope::Cores).await;
+    let met = reading.met_nodes.iter().copied().filter(|node| !reading.removed.contains(node));
+    let nodes: BTreeSet<_> = reading.nodes.iter().map(|known| known.node).chain(met).collect();
+    2 * nodes.iter().filter(|node| **node == client.node() || client.hears(**node)).count() > nodes.len()
 }
