@@ -477,6 +477,7 @@ fn stopped_node_that_the_survivor_does_not_list_is_not_left_out_unless_it_is_nam
 fn node_that_no_configuration_lists_counts_for_a_rebuild_of_the_catalog_until_it_is_removed() {
     let mut cluster = start(4, 2, "");
     wait_until_whole(&cluster, 4);
+    done(&cluster, "rebalance --replicas 3");
     done(&cluster, "node drain 4 --replicas --wait");
     destroy(&mut cluster, &[3]);
     unlist_last_node(&mut cluster, &[0, 1, 2]);
