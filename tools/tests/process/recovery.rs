@@ -481,22 +481,23 @@ fn node_that_no_configuration_lists_counts_for_a_rebuild_of_the_catalog_until_it
     done(&cluster, "node drain 4 --replicas --wait");
     destroy(&mut cluster, &[3]);
     unlist_last_node(&mut cluster, &[0, 1, 2]);
-    let await_refusal = |cluster: &Cluster, code: &str| {
-        retry("the refusal", || {
-            let mut node = cluster.nodes[0].connect().ok_or("no connection")?;
-            let answer = redis::cmd("LOGDRIVE").arg("CATALOG").arg("REBUILD").exec(&mut node);
-            let is_expected = answer.as_ref().is_err_and(|refusal| refusal.code() == Some(code));
-            if is_expected { Ok(()) } else { Err(format!("{answer:?}")) }
-        });
+    let rebuild = |cluster: &Cluster| {
+        let mut node = cluster.nodes[0].connect().unwrap();
+        let answer = redis::cmd("LOGDRIVE").arg("CATALOG").arg("REBUILD").exec(&mut node);
+        answer.err().map(|refusal| refusal.code().unwrap_or_default().to_owned())
     };
     wait_until_whole(&cluster, 3);
     cluster.nodes[2].kill();
-    await_refusal(&cluster, "MINORITY");
+    wait_for("a minority", || rebuild(&cluster).filter(|code| code == "MINORITY"));
 
     restart(&mut cluster, &[2]);
     wait_until_whole(&cluster, 3);
     done(&cluster, "node remove 4");
     cluster.nodes[..3].iter_mut().for_each(Node::kill);
     restart(&mut cluster, &[0, 1]);
-    await_refusal(&cluster, "HASCATALOG");
+    // Two of three are a majority. Whether they rebuild depends on how soon the catalog has a leader.
+    retry("a majority", || match rebuild(&cluster).as_deref() {
+        None | Some("HASCATALOG") => Ok(()),
+        Some(code) => Err(code.to_owned()),
+    });
 }

@@ -1,6 +1,7 @@
 //! The batched API for services that run on a core's executor.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
@@ -167,6 +168,16 @@ impl CoreClient {
     /// Whether another node has been heard from recently. A silent leader may be dead and not yet replaced.
     pub fn hears(&self, node: NodeId) -> bool {
         self.core.hears(node)
+    }
+
+    /// Whether this node and those that it hears are a majority. A node that it has ever met counts until it is removed, because
+    /// [`CoreClient::nodes`] may have it only while the two are connected.
+    #[doc(hidden)]
+    pub fn hears_majority(&self) -> bool {
+        let own = &self.base().node;
+        let met = own.peer_records.met().into_iter().filter(|node| !own.known_nodes.is_removed(*node));
+        let nodes: BTreeSet<_> = self.nodes().iter().map(|known| known.node).chain(met).collect();
+        2 * nodes.iter().filter(|node| **node == self.node() || self.hears(**node)).count() > nodes.len()
     }
 
     /// How many milliseconds the system clock is ahead of the cluster's time; 0 if they agree.

@@ -1,8 +1,6 @@
 //! LOGDRIVE CATALOG: reads and changes the cluster's catalog.
 
-use std::collections::BTreeSet;
-
-use logdrive::runtime::{CoreClient, Scope};
+use logdrive::runtime::CoreClient;
 use logdrive_catalog::{CatalogService, Command, LEVEL_WITH_CATALOG};
 use serde_json::json as object;
 
@@ -69,7 +67,7 @@ pub(super) async fn perform(
             .discard(client, logdrive::GroupId(group))
             .await
             .map(|()| json(&object!({ "node": client.node().0 }))),
-        CatalogRequest::Rebuild { force: false } if !hears_majority(client).await => {
+        CatalogRequest::Rebuild { force: false } if !client.hears_majority() => {
             return Err(refuse(
                 "MINORITY",
                 "this node hears no majority of the nodes, and the catalog may be alive on the others; pass --force only if they are gone for good",
@@ -86,12 +84,4 @@ pub(super) async fn perform(
         }
     };
     result.map_err(|error| refusal(client, error))
-}
-
-/// A node that this one has met counts until it is removed, even if it is listed only while the two are connected.
-async fn hears_majority(client: &CoreClient) -> bool {
-    let reading = client.measure(Scope::Cores).await;
-    let met = reading.met_nodes.iter().copied().filter(|node| !reading.removed.contains(node));
-    let nodes: BTreeSet<_> = reading.nodes.iter().map(|known| known.node).chain(met).collect();
-    2 * nodes.iter().filter(|node| **node == client.node() || client.hears(**node)).count() > nodes.len()
 }
