@@ -70,7 +70,7 @@ pub(super) async fn perform(
         CatalogRequest::Rebuild { force: false } if !client.hears_majority() => {
             return Err(refuse(
                 "MINORITY",
-                "this node hears no majority of the nodes, and the catalog may be alive on the others; pass --force only if they are gone for good",
+                "this node hears no majority of the nodes that it lists or has ever met, and the catalog may be alive on the others; pass --force only if they are gone for good",
             ));
         }
         CatalogRequest::Rebuild { .. } if service.directory().overview.is_some() => {
