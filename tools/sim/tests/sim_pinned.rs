@@ -436,3 +436,11 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
         ),
     ]);
 }
+
+#[test]
+fn child_is_not_left_on_the_core_that_its_parent_leaves() {
+    reach(&[(
+        "--seed 17994316490303 --profile swarm --ticks 3000 --dynamic-groups --on-disk --machine kv --merges --recover --core-moves --levels 8",
+        &["groups split"],
+    )]);
+}

@@ -140,8 +140,12 @@ pub(crate) fn is_child_at_risk(
 /// Whether this core is the one to bind an id that it has no record of.
 pub(crate) fn may_bind_here(parts: &Parts, group: GroupId, origin: &GroupOrigin) -> bool {
     match parts.dynamic.registry.moved_place(group, origin).filter(|_| !mutant::OLD_CORE_BINDS.on()) {
-        // The registry names the old core until the replica runs on the new one.
-        Some(core) => core == parts.core_id && !parts.rehoming.is_leaving(group),
+        // The registry names the old core until the replica runs on the new one. A child that its parent left behind would get no seed.
+        Some(core) => {
+            core == parts.core_id
+                && !parts.rehoming.is_leaving(group)
+                && !origin.parent.is_some_and(|parent| parts.rehoming.has_left(parent.group))
+        }
         None => is_home(&parts.dynamic, &parts.groups, parts.core_id, origin.root(group)),
     }
 }

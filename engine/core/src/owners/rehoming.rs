@@ -58,6 +58,12 @@ impl Rehoming {
         self.leaving.as_ref().is_some_and(|leaving| leaving.group == group)
     }
 
+    /// Whether the group's replica is between this core and its new one. Until then, a new child calls the move off.
+    pub(crate) fn has_left(&self, group: GroupId) -> bool {
+        let is_decided = |leaving: &Leaving| matches!(leaving.stage, LeavingStage::Switching { .. });
+        self.leaving.as_deref().is_some_and(|leaving| leaving.group == group && is_decided(leaving))
+    }
+
     /// Whether a move is reading the replica's log.
     #[inline]
     pub(crate) fn is_copying(&self, slot: u32) -> bool {
