@@ -444,3 +444,11 @@ fn child_is_not_left_on_the_core_that_its_parent_leaves() {
         &["groups split"],
     )]);
 }
+
+#[test]
+fn node_on_an_older_copy_may_be_the_first_to_apply_committed_entries() {
+    reach(&[(
+        "--seed 17994316490670 --profile default --ticks 3000 --dynamic-groups --on-disk --merges --programs --catalog --levels 8",
+        &["local reads of commands that only a refused node has applied"],
+    )]);
+}

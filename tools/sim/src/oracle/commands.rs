@@ -240,8 +240,14 @@ impl Commands {
         sequence.maybe_add_merge(world, world.group_of_attempt(attempt), counter);
         let is_fenced_state = op.kind == ClientOpKind::ReadLocal
             && sequence.fenced.values().flat_map(|it| &it.1).any(|it| it.place + 1 == counter);
+        // What such a node applies is not recorded, and it may be the first to apply entries that were committed before its loss.
+        let node = world.client_history().attempts[attempt as usize].node;
+        let is_unrecorded = op.kind == ClientOpKind::ReadLocal
+            && counter > sequence.applied.len() as u64
+            && world.has_lost_data(node.0 as usize - 1);
+        world.mark("local reads of commands that only a refused node has applied", is_unrecorded);
         ensure(
-            counter <= sequence.applied.len() as u64 || is_fenced_state,
+            counter <= sequence.applied.len() as u64 || is_fenced_state || is_unrecorded,
             "no answer is ahead of the commands",
             || format!("attempt {attempt} saw {counter} of {}", sequence.applied.len()),
         )?;
