@@ -73,7 +73,10 @@ impl Rehoming {
     }
 
     /// The offers to answer at the end of a move, if it has stopped the group's replica.
-    pub(crate) fn deferred_offers(&mut self, group: GroupId) -> Option<&mut BTreeMap<usize, bool>> {
+    pub(crate) fn deferred_offers(
+        &mut self,
+        group: GroupId,
+    ) -> Option<&mut BTreeMap<(usize, GroupId), bool>> {
         let is_stopped = |leaving: &&mut Box<Leaving>| !matches!(leaving.stage, LeavingStage::Waiting { .. });
         let leaving = self.leaving.as_mut().filter(|leaving| leaving.group == group).filter(is_stopped)?;
         Some(&mut leaving.offers)
@@ -112,8 +115,8 @@ pub(crate) struct Leaving {
     pub(crate) progress: u64,
     /// When to give up, unless it gets on before.
     pub(crate) stalls_at: Moment,
-    /// The links that have offered the group since it stopped, each with whether this node counts as a member.
-    pub(crate) offers: BTreeMap<usize, bool>,
+    /// The links that have offered the group or a new child since it stopped, each with whether this node counts as a member.
+    pub(crate) offers: BTreeMap<(usize, GroupId), bool>,
 }
 
 pub(crate) enum LeavingStage {

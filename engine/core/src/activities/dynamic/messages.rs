@@ -116,8 +116,13 @@ impl DynamicHandler<'_> {
     /// Answers an offer of a group that is moving, or is on another core. Returns whether it was one.
     fn redirect_offer(&mut self, at: usize, group: GroupId, share: &Share) -> bool {
         let is_member = share.is_member;
-        let message = if let Some(offers) = self.parts.rehoming.deferred_offers(group) {
-            *offers.entry(at).or_default() |= is_member;
+        // A new child follows its parent, and its peers do not repeat their offers.
+        let is_followed = |parent: &GroupId| {
+            self.parts.rehoming.has_left(*parent) && self.parts.groups.slot_of(group).is_none()
+        };
+        let moving = share.origin.parent.map(|parent| parent.group).filter(is_followed).unwrap_or(group);
+        let message = if let Some(offers) = self.parts.rehoming.deferred_offers(moving) {
+            *offers.entry((at, group)).or_default() |= is_member;
             if share.wants_reply {
                 return true;
             }

@@ -379,8 +379,8 @@ impl RehomeHandler<'_> {
             }
         }
         let core = if result.is_ok() { to } else { self.parts.core_id };
-        for (at, is_member) in offers {
-            self.parts.peers[at].send_group_message(group, &GroupMessage::Redirect { core, is_member });
+        for ((at, offered), is_member) in offers {
+            self.parts.peers[at].send_group_message(offered, &GroupMessage::Redirect { core, is_member });
         }
         let from = self.parts.core_id.0;
         match &result {
