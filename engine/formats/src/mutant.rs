@@ -294,6 +294,8 @@ pub const UNCONFIRMED_COPY_RUNS: Mutant = Mutant("unconfirmed_copy_runs");
 pub const OLD_CORE_RETURNS: Mutant = Mutant("old_core_returns");
 /// A core binds a group anew although its replica has moved to another.
 pub const OLD_CORE_BINDS: Mutant = Mutant("old_core_binds");
+/// A parent on disk drops the rows of a new child that is still empty on another core.
+pub const SPLIT_DROPS_DISTANT_CHILD: Mutant = Mutant("split_drops_distant_child");
 /// A replica votes at once on its new core, in spite of the old one's lease promise.
 pub const CORE_MOVE_BREAKS_PROMISE: Mutant = Mutant("core_move_breaks_promise");
 /// The store's records for a replica's new core are not synced.

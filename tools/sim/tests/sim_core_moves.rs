@@ -2,9 +2,9 @@
 
 use logdrive::api::Error;
 use logdrive::core::CoreMoveError;
-use logdrive_shard::{GroupId, NodeId};
+use logdrive_shard::{GroupId, Intent, NodeId};
 use logdrive_sim::clock::{MILLISECOND, Nanos, SECOND};
-use logdrive_sim::faults::{Fault, FaultId, FaultKind, FaultSet, Stop, TurnPoint};
+use logdrive_sim::faults::{Fault, FaultId, FaultKind, FaultSet, FaultTarget, Stop, TurnPoint};
 use logdrive_sim::node::CoreAt;
 use logdrive_sim::observer::{CheckResult, Violation};
 use logdrive_sim::ops::ClientOpKind;
@@ -314,5 +314,124 @@ fn late_writes_do_not_take_the_store_past_the_copy() {
         }
         assert!(moves > 0);
         Ok(())
+    });
+}
+
+/// Runs until `is_done`, or for `span`.
+fn within(world: &mut World, span: Nanos, is_done: impl Fn(&World) -> bool) -> Result<bool, Box<Violation>> {
+    let end = world.now() + span;
+    while !is_done(world) && world.now() < end {
+        world.run_for(MILLISECOND / 10)?;
+    }
+    Ok(is_done(world))
+}
+
+fn has_state(world: &World, node: usize, group: GroupId) -> bool {
+    world.replica(node, group).is_some_and(|(core, slot)| core.snapshot_status(slot).index.0 > 0)
+}
+
+fn stall(world: &mut World, core: CoreAt, span: Nanos) -> CheckResult {
+    let (whom, core) = (FaultTarget::Node(0), core.0 as u32);
+    strike(world, span, FaultKind::Aside { whom, core, after_turn: false })
+}
+
+/// Node 1 moves a group from its home core to another, misses a split of it and a split of the child, and starts. The only other node
+/// that runs has the state of the grandchild. `story` gets both cores and both new groups, and says whether it has reached its case.
+fn after_missed_splits(
+    new: fn(Profile, u64) -> Plan,
+    story: impl Fn(&mut World, [CoreAt; 2], [GroupId; 2]) -> Result<bool, Box<Violation>>,
+) {
+    let is_reached = |seed: &u64| {
+        let mut is_reached = false;
+        try_play(new(Profile::Default, *seed), 3, |world, group| {
+            let cores = cores(world, group, 1);
+            if try_move(world, group, cores[1])? != Some(Ok(())) {
+                return Ok(());
+            }
+            world.stop_node(0, Stop::Kill)?;
+            world.run_for(SECOND)?;
+            let parent = world.split(group);
+            world.run_for(2 * SECOND)?;
+            let Some(leader) = world.leader_of(parent) else { return Ok(()) };
+            let child = world.split(parent);
+            if !within(world, 2 * SECOND, |world| has_state(world, leader, child))? {
+                return Ok(());
+            }
+            world.stop_node(3 - leader, Stop::Kill)?;
+            world.start_node(0)?;
+            is_reached = story(world, cores, [parent, child])?;
+            Ok(())
+        });
+        is_reached
+    };
+    assert_eq!((0..40).filter(is_reached).take(sweep(3) as usize).count() as u64, sweep(3));
+}
+
+/// Checks that the two nodes that run serve all groups, and then that all three agree.
+fn serve_and_recover(world: &mut World, child: GroupId) -> CheckResult {
+    assert!(within(world, PATIENCE, |world| has_state(world, 0, child))?, "the child stays empty");
+    world.every_group_takes_a_write(PATIENCE)?;
+    recover(world)
+}
+
+/// The parent's core stalls until the home core has given up on it and has bound the child. Then the home core stalls. Returns
+/// whether the parent has the split by then, and the child has no state.
+fn bind_apart(
+    world: &mut World,
+    [home, moved_to]: [CoreAt; 2],
+    [parent, child]: [GroupId; 2],
+) -> Result<bool, Box<Violation>> {
+    within(world, SECOND, |world| world.cores_of(0).all(|at| world.core(at).is_some()))?;
+    let resumes_at = world.now() + 2 * SECOND;
+    stall(world, moved_to, 2 * SECOND)?;
+    if !within(world, 2 * SECOND, |world| world.replica(0, child).is_some())? {
+        return Ok(false);
+    }
+    // The end of one stall ends all of its node.
+    stall(world, home, resumes_at - world.now())?;
+    world.run_until(resumes_at)?;
+    stall(world, home, 5 * SECOND)?;
+    world.run_for(4 * SECOND)?;
+    let splits = world
+        .replica(0, parent)
+        .is_some_and(|(core, slot)| matches!(core.membership(slot).0.intent(), Some(Intent::Split { .. })));
+    Ok(splits && !has_state(world, 0, child) && world.home(0, child).0 == home)
+}
+
+#[test]
+fn child_that_is_offered_before_its_parent_is_bound_beside_it() {
+    for new in [Plan::with_dynamic_groups, Plan::on_disk] {
+        after_missed_splits(new, |world, _, [parent, child]| {
+            within(world, PATIENCE, |world| has_state(world, 0, child))?;
+            assert_eq!(world.home(0, child).0, world.home(0, parent).0);
+            serve_and_recover(world, child).map(|()| true)
+        });
+    }
+}
+
+#[test]
+fn parent_keeps_the_rows_of_a_new_child_on_another_core() {
+    for new in [Plan::with_dynamic_groups, Plan::on_disk] {
+        after_missed_splits(new, |world, cores, groups| {
+            let is_apart = bind_apart(world, cores, groups)?;
+            serve_and_recover(world, groups[1]).map(|()| is_apart)
+        });
+    }
+}
+
+#[test]
+fn recovery_sets_aside_the_rows_of_an_empty_child_on_another_core() {
+    after_missed_splits(Plan::on_disk, |world, cores, [parent, child]| {
+        if !bind_apart(world, cores, [parent, child])? {
+            return Ok(false);
+        }
+        let (core, slot) = world.replica(0, parent).unwrap();
+        let before_split = core.membership(slot).1.0 - 1;
+        let files = world.recover_alone(0)?;
+        // A name has the group first, and the index third.
+        let field = |name: &str, at| u64::from_str_radix(name.split('-').nth(at)?, 16).ok();
+        let has_rows = |name: &String| [0, 2].map(|at| field(name, at)) == [parent.0, before_split].map(Some);
+        assert!(files.iter().any(has_rows), "{files:?} lack group {parent} at {before_split}");
+        Ok(true)
     });
 }

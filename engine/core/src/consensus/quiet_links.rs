@@ -16,6 +16,7 @@ pub(crate) fn maybe_become_idle(parts: &mut Parts, rafts: &[Group], at: usize) {
     let will_close =
         link.may_close() && link.slots().is_empty() && parts.peers.demand.cores_of(link.node()).is_some();
     if (will_close || parts.peers.has_nodes(QUIET_FROM_PEERS))
+        && !parts.dynamic.orphans.values().any(|orphan| orphan.links.contains(&at))
         && !link.slots().iter().rev().any(|&slot| needs_link(parts, rafts, slot, at))
     {
         parts.peers[at].become_idle();

@@ -68,7 +68,7 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
             world.cluster.store_factory().is_some() && !membership.shares_child_with(world.node_id(at));
         let copy = child
             .cut
-            .and_then(|cut| core.slot_of(cut.child))
+            .and_then(|cut| world.replica(world.node_of(at), cut.child))
             .filter(|_| world.cluster.store_factory().is_some());
         // A damaged log may have lost the origin of that copy.
         let may_have_lost_copy =
@@ -83,7 +83,7 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
                 || may_have_lost_copy
                 || is_stored_learner
                 || is_forked_in_place()
-                || copy.is_some_and(|copy| core.snapshot_status(copy).index >= cut),
+                || copy.is_some_and(|(core, copy)| core.snapshot_status(copy).index >= cut),
             "a parent keeps the log that its child needs",
             || format!("snapshot {snapshot} covers the split at {cut}"),
         )?;

@@ -1,10 +1,11 @@
 //! How a test drives a world step by step.
 
-use logdrive_shard::{GroupId, NodeId};
+use logdrive_shard::{GroupId, NodeId, Random};
 
 use super::event_loop::{run_for, run_until, start_world};
 use super::heal::{heal, heal_a_quorum, heal_the_rest};
 use super::liveness::{every_group_takes_a_write, settle};
+use super::recovery::lose_and_recover;
 use crate::check::{CheckResult, Violation};
 use crate::clock::{MILLISECOND, Nanos};
 use crate::cluster::crashes::schedule_crash_on;
@@ -67,6 +68,22 @@ impl World {
     #[doc(hidden)]
     pub fn move_to_core(&mut self, group: GroupId, to: CoreAt) -> MoveResult {
         move_to_core(self, self.node_of(to), group, to)
+    }
+
+    /// Asks for a split of a group at a random key, and returns the child's id. The plan must have dynamic groups.
+    #[doc(hidden)]
+    pub fn split(&mut self, group: GroupId) -> GroupId {
+        self.group_operations().request_split(group);
+        self.cluster.directory.ids().last().unwrap_or(group)
+    }
+
+    /// Destroys all other nodes, and recovers this one. Returns the names of the files that it has set aside.
+    #[doc(hidden)]
+    pub fn recover_alone(&mut self, node: usize) -> Result<Vec<String>, Box<Violation>> {
+        lose_and_recover(self, &[node], &mut Random::new(self.plan().seed), &mut None)?;
+        let cores = self.cluster.cores.iter().filter(|core| core.node == node);
+        let names = cores.flat_map(|core| core.snapshots.list()).map(|(name, _)| name);
+        Ok(names.filter(|name| name.ends_with(".evidence")).collect())
     }
 
     /// Makes a node crash at a [`TurnPoint::InDisk`] or [`TurnPoint::InSnapshotDisk`] of this core, and start again at once.

@@ -44,17 +44,8 @@ pub(super) fn phases(world: &mut World) -> CheckResult {
     start_world(world)?;
     let mut backups = Backups::new(world.plan())?;
     let survivors = choose_survivors(world, &mut backups, &mut random)?;
-    world.cluster.disaster.has_struck = true;
-    (0..world.nodes()).for_each(|node| world.services.stop(node));
-    if world.setup.shape.has_catalog {
-        // The last check is that of the clients by key, who need the services. It runs once they are back.
-        world.programs.finally.pop();
-    }
-    world.keep_observers(|observer| observer.outlasts_recovery());
-    destroy_others(world, &survivors)?;
-    heal(world)?;
     let mut survived = None;
-    let (has_losses, done) = recover_until_done(world, &mut random, &mut survived)?;
+    let (has_losses, done) = lose_and_recover(world, &survivors, &mut random, &mut survived)?;
     let survived = survived.unwrap_or_default();
     for group in world.cluster.directory.ids().collect::<Vec<_>>() {
         let record = &world.cluster.directory[group];
@@ -87,6 +78,25 @@ pub(super) fn phases(world: &mut World) -> CheckResult {
     world.notify(|observer, world| observer.finished(world))?;
     return_lost_nodes(world)?;
     catalog_goes_on(world, &done, &mut random)
+}
+
+/// Destroys all nodes but the survivors, and recovers those.
+pub(super) fn lose_and_recover(
+    world: &mut World,
+    survivors: &[usize],
+    random: &mut Random,
+    survived: &mut Option<Survived>,
+) -> Result<(bool, RecoveryPlan), Box<Violation>> {
+    world.cluster.disaster.has_struck = true;
+    (0..world.nodes()).for_each(|node| world.services.stop(node));
+    if world.setup.shape.has_catalog {
+        // The last check is that of the clients by key, who need the services. It runs once they are back.
+        world.programs.finally.pop();
+    }
+    world.keep_observers(|observer| observer.outlasts_recovery());
+    destroy_others(world, survivors)?;
+    heal(world)?;
+    recover_until_done(world, random, survived)
 }
 
 /// Runs the faults. Some survivors stop early, so that they miss what happens last.

@@ -188,7 +188,7 @@ impl GroupOperations<'_> {
         }
     }
 
-    fn request_split(&mut self, group: GroupId) {
+    pub(crate) fn request_split(&mut self, group: GroupId) {
         if self.cluster.directory[group].is_guest {
             return;
         }

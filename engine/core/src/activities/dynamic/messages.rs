@@ -4,6 +4,7 @@ use logdrive_shard::GroupId;
 
 use super::handler::DynamicHandler;
 use super::inquiry::{on_report, on_room_answer};
+use super::orphans::defer_orphan;
 use crate::activities::lifecycle::forget::on_block_report;
 use crate::activities::lifecycle::proof::on_custody;
 use crate::activities::merges::in_place::on_frozen;
@@ -92,7 +93,7 @@ impl DynamicHandler<'_> {
     }
 
     fn on_share(&mut self, at: usize, group: GroupId, share: &Share) {
-        if self.redirect_offer(at, group, share) {
+        if self.redirect_offer(at, group, share) || defer_orphan(self.parts, at, group, share) {
             return;
         }
         let Some(slot) = self.lifecycle_handler().slot_for(group, &share.origin, share.is_member) else {

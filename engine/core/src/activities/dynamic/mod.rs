@@ -13,6 +13,7 @@ mod merge_request;
 mod messages;
 pub(crate) mod observe;
 mod operations;
+mod orphans;
 mod poll;
 pub(crate) mod room;
 pub(crate) mod search;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::handler::DynamicHandler;
 use super::inquiry::end_inquiries;
+use super::orphans::poll_orphans;
 use super::search::search_when_due;
 use crate::activities::lifecycle::damage::poll_untouched_logs;
 use crate::activities::lifecycle::slots::poll_bindings;
@@ -33,6 +34,7 @@ impl DynamicHandler<'_> {
         poll_untouched_logs(self.parts, self.rafts);
         self.poll_cancellations();
         self.bury_cancelled();
+        poll_orphans(self.parts);
         poll_claims(self.parts, self.rafts, self.snapshots);
         self.split_handler().poll_seeds();
         self.poll_intents();

@@ -172,15 +172,14 @@ impl LifecycleHandler<'_> {
         if let Some(proof) = self.prove(slot, later) {
             return Some(proof);
         }
-        let applied = self.parts.groups[slot].applied;
-        if self.snapshots.set_aside.get(&slot).is_some_and(|(index, _)| *index == applied) {
+        if self.is_set_aside(slot) {
             return Some(Proof::SetAside);
         }
         let search = self.parts.retirements.searches.get(&slot)?;
         // What the store cannot open, it cannot export, and each attempt would pause the core's snapshots.
         if is_overdue(self.parts, search.waits_since()) && !(search.is_unread && self.backend.disk.is_some())
         {
-            begin_refill(self.parts, self.snapshots, slot)?.is_for_recovery = true;
+            self.begin_to_set_aside(slot);
         }
         None
     }
@@ -199,6 +198,9 @@ impl LifecycleHandler<'_> {
 
     /// Whether a parent may apply a split, and so delete the upper rows, although it has not forked `child`.
     pub(crate) fn may_cut(&mut self, slot: u32, child: GroupId, split: (LogIndex, &Membership)) -> bool {
+        if self.awaits_distant_child(slot, child, split) {
+            return false;
+        }
         if self.rafts[slot as usize].is_being_refounded() || mutant::SPLIT_REPLAY_DROPS_CHILD.on() {
             return true;
         }
@@ -213,6 +215,37 @@ impl LifecycleHandler<'_> {
                 .is_some_and(|seen| !seen.lacks_state || self.prove_or_set_aside(slot, split).is_some())
     }
 
+    /// A child that was bound before its parent may be on another core, where it needs a snapshot from its leader. Until the split
+    /// has ended, that leader may have the only other copy of the rows. A copy waits in any case, because its home may be lost.
+    fn awaits_distant_child(&mut self, slot: u32, child: GroupId, split: (LogIndex, &Membership)) -> bool {
+        let (parts, raft) = (&*self.parts, &self.rafts[slot as usize]);
+        let is_distant = parts.groups.slot_of(child).is_none() && parts.dynamic.registry.may_host(child);
+        let is_recovering = raft.is_fenced() || raft.is_being_refounded();
+        let is_at_risk = is_recovering || raft.committed_membership().0 <= split.0 || is_copy(parts, split.1);
+        if !is_distant || !is_at_risk || mutant::SPLIT_DROPS_DISTANT_CHILD.on() {
+            return false;
+        }
+        match self.glimpse(child).map(|seen| seen.applied) {
+            None => {}
+            Some(applied) if applied != Some(LogIndex(0)) => return false,
+            // No snapshot will come.
+            _ if is_recovering && self.is_set_aside(slot) => return false,
+            _ if is_recovering => self.begin_to_set_aside(slot),
+            _ => note_heir_wait(self.parts, slot, child),
+        }
+        true
+    }
+
+    fn is_set_aside(&self, slot: u32) -> bool {
+        self.snapshots.set_aside.get(&slot).is_some_and(|file| file.0 == self.parts.groups[slot].applied)
+    }
+
+    fn begin_to_set_aside(&mut self, slot: u32) {
+        if let Some(refill) = begin_refill(self.parts, self.snapshots, slot) {
+            refill.is_for_recovery = true;
+        }
+    }
+
     /// Checks a proof where the state is deleted.
     pub(super) fn assert_proven(&self, slot: u32, proof: Proof) {
         let (group, applied) = (self.parts.groups.id(slot), self.parts.groups[slot].applied);
@@ -222,7 +255,7 @@ impl LifecycleHandler<'_> {
         let holds = match proof {
             Proof::Empty => applied == LogIndex(0) || is_found,
             Proof::Owners => is_found,
-            Proof::SetAside => self.snapshots.set_aside.get(&slot).is_some_and(|file| file.0 == applied),
+            Proof::SetAside => self.is_set_aside(slot),
             Proof::Removed | Proof::Group => self.is_removal_final(slot),
             Proof::Ordered => true,
         };

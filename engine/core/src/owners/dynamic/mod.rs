@@ -44,6 +44,8 @@ pub(crate) struct Dynamic {
     pub(crate) cancellations: Vec<Cancellation>,
     /// The children of splits that were called off. This node has yet to bind and discard them.
     pub(crate) cancelled: Vec<(GroupId, GroupOrigin)>,
+    /// Children that were offered before this node knew their parents.
+    pub(crate) orphans: BTreeMap<GroupId, Orphan>,
     /// By parent and index of the split.
     pub(crate) seeds: BTreeMap<(GroupId, LogIndex), Seed>,
     pub(crate) claims: Claims,
@@ -68,6 +70,14 @@ pub(crate) struct Dynamic {
     pub(crate) heard_commits: BTreeMap<u32, (GroupId, LogIndex)>,
 }
 
+pub(crate) struct Orphan {
+    pub(crate) parent: GroupId,
+    /// From then on it is bound without its parent.
+    pub(crate) waits_until: Moment,
+    /// The links whose offers have no answer yet.
+    pub(crate) links: BTreeSet<usize>,
+}
+
 impl Dynamic {
     pub(crate) fn new(me: NodeId, configured: &[GroupId], has_unknown_losses: bool) -> Dynamic {
         let registry = Arc::new(GroupRegistry::new(1, configured.iter().max().map_or(0, |last| last.0)));
@@ -88,6 +98,7 @@ impl Dynamic {
             intents: BTreeSet::new(),
             cancellations: Vec::new(),
             cancelled: Vec::new(),
+            orphans: BTreeMap::new(),
             seeds: BTreeMap::new(),
             claims: Claims::default(),
             search: Search::NONE,
@@ -163,6 +174,7 @@ impl Dynamic {
             && self.intents.is_empty()
             && self.cancellations.is_empty()
             && self.cancelled.is_empty()
+            && self.orphans.is_empty()
             && self.seeds.is_empty()
             && self.claims.is_empty()
             && self.merges.is_idle()
