@@ -452,3 +452,11 @@ fn node_on_an_older_copy_may_be_the_first_to_apply_committed_entries() {
         &["local reads of commands that only a refused node has applied"],
     )]);
 }
+
+#[test]
+fn slow_snapshots_free_the_log_in_time_beside_digests() {
+    reach(&[(
+        "--seed 17994434010647 --profile swarm --ticks 3000 --auto-timing --programs --long-tasks --comparisons --levels 8",
+        &["logs of groups full"],
+    )]);
+}

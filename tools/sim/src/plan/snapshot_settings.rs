@@ -50,7 +50,10 @@ pub(super) fn ensure_minimum_rates(settings: &mut SnapshotSettings, plan: &Plan,
     let group_bytes = u64::from(filler_bytes) + 4096;
     let node_bytes = group_bytes * u64::from(plan.groups_expected());
     let interval = settings.slice_interval.as_nanos() as Nanos;
-    let core_bytes = group_bytes * u64::from(plan.groups_expected().div_ceil(plan.cores.max(1)));
+    // Digests take turns with the files, which halves the rate of a single one.
+    let shares =
+        plan.groups_expected().div_ceil(plan.cores.max(1)).max(1 + u32::from(plan.has_comparisons()));
+    let core_bytes = group_bytes * u64::from(shares);
     let slice_bytes = core_bytes / (TIMELY / interval.max(1)).clamp(1, SLICES_MAX);
     settings.slice_bytes = settings.slice_bytes.max(u32::try_from(slice_bytes).unwrap_or(u32::MAX));
     if settings.transfer_bytes_per_s > 0 {
