@@ -33,7 +33,7 @@ pub(super) fn needs_link(parts: &Parts, rafts: &[Group], slot: u32, at: usize) -
         || group.committed_membership().1.contains(link.node())
 }
 
-pub(super) fn wake_link(parts: &mut Parts, at: usize) {
+pub(crate) fn wake_link(parts: &mut Parts, at: usize) {
     if parts.peers.wake(at, parts.now) {
         send_pulse(parts, at);
     }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use logdrive_shard::GroupId;
 
+use crate::consensus::quiet_links::wake_link;
 use crate::consensus::schedule::{after_elections, poll_dynamic_soon};
 use crate::owners::dynamic::Orphan;
 use crate::parts::Parts;
@@ -30,6 +31,7 @@ pub(super) fn defer_orphan(parts: &mut Parts, at: usize, group: GroupId, share: 
     let waits = parts.now < orphan.waits_until;
     if waits {
         orphan.links.insert(at);
+        wake_link(parts, at);
         poll_dynamic_soon(&mut parts.dynamic, parts.now);
     }
     waits

@@ -219,7 +219,9 @@ impl LifecycleHandler<'_> {
     /// has ended, that leader may have the only other copy of the rows. A copy waits in any case, because its home may be lost.
     fn awaits_distant_child(&mut self, slot: u32, child: GroupId, split: (LogIndex, &Membership)) -> bool {
         let (parts, raft) = (&*self.parts, &self.rafts[slot as usize]);
-        let is_distant = parts.groups.slot_of(child).is_none() && parts.dynamic.registry.may_host(child);
+        let registry = &parts.dynamic.registry;
+        let is_distant =
+            registry.has_moves() && registry.may_host(child) && parts.groups.slot_of(child).is_none();
         let is_recovering = raft.is_fenced() || raft.is_being_refounded();
         let is_at_risk = is_recovering || raft.committed_membership().0 <= split.0 || is_copy(parts, split.1);
         if !is_distant || !is_at_risk || mutant::SPLIT_DROPS_DISTANT_CHILD.on() {

@@ -134,10 +134,12 @@ impl LifecycleHandler<'_> {
             return Aside::Done(path);
         }
         let (why, goal) = (problem(self.parts, self.rafts, slot), self.rafts[slot as usize].applicable());
+        let own = snapshots.writings.iter().find(|writing| writing.slot == slot);
+        let written = own.map_or(0, |writing| writing.taken_bytes);
         // A member of a living group may never come to rest.
         let goes_on = limit == 0 && self.rafts[slot as usize].leader().is_some();
         if (applied < goal && !goes_on) || self.guard.unloaded.contains_key(&slot) {
-            return if why.is_none() { Aside::Writing(applied.0) } else { Aside::Waiting(why) };
+            return if why.is_none() { Aside::Writing(applied.0 + written) } else { Aside::Waiting(why) };
         }
         let (now, asked) = (self.parts.now, &mut self.parts.retirements.asked);
         let wanted =
@@ -155,10 +157,8 @@ impl LifecycleHandler<'_> {
         begin_refill(self.parts, snapshots, slot)
             .into_iter()
             .for_each(|refill| refill.is_for_recovery = true);
-        let own = snapshots.writings.iter().find(|writing| writing.slot == slot);
-        let progress = wanted.0 + own.map_or(0, |writing| writing.taken_bytes);
         match why.or_else(|| self.parts.problems.snapshot_failure(slot).map(Into::into)) {
-            None if !snapshots.writings.is_empty() => Aside::Writing(progress),
+            None if !snapshots.writings.is_empty() => Aside::Writing(wanted.0 + written),
             why => Aside::Waiting(why),
         }
     }
