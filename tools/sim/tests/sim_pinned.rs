@@ -460,3 +460,11 @@ fn slow_snapshots_free_the_log_in_time_beside_digests() {
         &["logs of groups full"],
     )]);
 }
+
+#[test]
+fn recovered_child_lacks_a_command_before_the_split_of_the_lost_nodes() {
+    reach(&[(
+        "--seed 17994434011894 --profile scale --ticks 3000 --dynamic-groups --on-disk --merges --recover --links-on-demand --bursts --regions --catalog --levels 7",
+        &["operations in a child that a recovery has cut earlier"],
+    )]);
+}

@@ -25,6 +25,8 @@ struct Sequence {
     terms: BTreeMap<LogIndex, Term>,
     /// The index up to which the latest recovery kept the committed log.
     kept: LogIndex,
+    /// The fewest commands that a recovery has kept. A child's survivor may have an earlier split than the lost nodes had.
+    kept_count: Option<u64>,
     /// The number of merges that have their places in `applied`.
     joins: usize,
     /// By fenced replica: its commit index at the fence, and what it has applied since. That counts only if it is chosen.
@@ -304,6 +306,7 @@ impl Observer for Commands {
         let count = sequence.applied.partition_point(|applied| applied.0 <= kept);
         sequence.applied.truncate(count);
         (sequence.kept, sequence.floor) = (kept, sequence.floor.min(count as u64));
+        sequence.kept_count = Some(sequence.kept_count.unwrap_or(u64::MAX).min(count as u64));
         let ops = self.ops.iter_mut().zip(&world.client_history().ops);
         // An operation that has followed its key to a child returns if the recovery discards that.
         for (known, _) in
@@ -323,8 +326,11 @@ impl Observer for Commands {
         }
         if world.client_history().ops[number].group != world.group_of_attempt(attempt) {
             // The operation has followed its key to a child, which lacks the parent's later commands.
-            let cut = world.cluster.directory[world.group_of_attempt(attempt)].cut;
-            self.ops[number].floor = self.ops[number].floor.min(cut.map_or(0, |cut| cut.place));
+            let child = world.group_of_attempt(attempt);
+            let inherited = world.cluster.directory[child].cut.map_or(0, |cut| cut.place);
+            let kept = self.groups.get(&child).and_then(|it| it.kept_count).unwrap_or(inherited);
+            world.mark("operations in a child that a recovery has cut earlier", kept < inherited);
+            self.ops[number].floor = self.ops[number].floor.min(inherited).min(kept);
         }
         Ok(())
     }
