@@ -34,9 +34,6 @@ use crate::summary::{Header, Summary};
 use crate::trial::{TrialBudget, marked, unmark};
 use crate::wire::{self, Command, Entry, Query};
 
-/// The most memory for the states of absorbed ranges. A merge beyond that copies its rows.
-const ABSORBED_BYTES_MAX: usize = 128 << 20;
-
 /// No machine has this command.
 const UNKNOWN_COMMAND: &[u8] = b"\xfe is no command: logdrive checks that version_of returns None for it";
 
@@ -51,15 +48,8 @@ pub struct RowMachine<M, S> {
     trial_budget: TrialBudget,
     /// A merge's commit holds it alone, because it writes the rows that describe another range. Other commits share it.
     committing: RwLock<()>,
-    ranges: Mutex<BTreeMap<GroupId, Shared>>,
-}
-
-/// What a merge may change of a range while another thread has its handle.
-#[derive(Default)]
-struct Shared {
-    absorbed_by: Arc<AtomicU64>,
-    /// Its last snapshot, if a merge has brought that since the start. A member that lags, or a backup, may still need it.
-    last_state: Option<Arc<[u8]>>,
+    /// The range that has absorbed each one, or 0. A merge sets that while another thread may have the handle.
+    absorbers: Mutex<BTreeMap<GroupId, Arc<AtomicU64>>>,
 }
 
 impl<M: Machine, S: Store> RowMachine<M, S> {
@@ -74,7 +64,7 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
             is_stamping: AtomicBool::new(false),
             trial_budget: TrialBudget::new(),
             committing: RwLock::default(),
-            ranges: Mutex::default(),
+            absorbers: Mutex::default(),
         }
     }
 
@@ -107,12 +97,8 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
             && gate.level().load(Ordering::Acquire) >= levels::PROGRAMS
     }
 
-    fn ranges(&self) -> MutexGuard<'_, BTreeMap<GroupId, Shared>> {
-        self.ranges.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn last_state(&self, range: &RangeHandle) -> Option<Arc<[u8]>> {
-        self.ranges().get(&range.id)?.last_state.clone()
+    fn absorbers(&self) -> MutexGuard<'_, BTreeMap<GroupId, Arc<AtomicU64>>> {
+        self.absorbers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The header and sizes in a whole snapshot. Its rows are appended to `out`, for new extents.
@@ -131,16 +117,9 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
         Ok(summary.map(|it| it.sizes).zip(Extents::read(&self.store, right)?))
     }
 
-    /// The same, unless it is damaged, or its state would take too much memory.
-    fn adoptable(&self, right: GroupId, header: &Header, state_bytes: usize) -> Option<(Sizes, Extents)> {
-        let kept: usize = self.ranges().values().flat_map(|range| &range.last_state).map(|it| it.len()).sum();
-        if kept + state_bytes > ABSORBED_BYTES_MAX || self.store.is_damaged(right) {
-            return None;
-        }
-        self.stored(right, header).ok()?
-    }
-
     /// Stages a merge. Returns whether `left` has taken the extents of `right`.
+    ///
+    /// With a whole state, `right` keeps its rows. Some member lags, and the merge may end only once that has a snapshot of them.
     fn absorb(&self, left: &mut RangeHandle, right: GroupId, state: &[u8]) -> DiskResult<bool> {
         let (upper, used) = whole_header(state)?;
         let missing = || {
@@ -148,10 +127,8 @@ impl<M: Machine, S: Store> RowMachine<M, S> {
                 "this node lacks the rows of range {right}, which a merge has left in place"
             ))
         };
-        let adopted = match snapshot::is_in_place(&state[used..]) {
-            true => Some(self.stored(right, &upper)?.ok_or_else(missing)?),
-            false => self.adoptable(right, &upper, state.len()),
-        };
+        let is_in_place = snapshot::is_in_place(&state[used..]);
+        let adopted = is_in_place.then(|| self.stored(right, &upper)?.ok_or_else(missing)).transpose()?;
         left.unsaved.handover = adopted.is_some();
         let (upper_sizes, upper_extents) = match adopted {
             Some(adopted) => {
@@ -240,11 +217,8 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
     fn open(&self, group: GroupId) -> DiskResult<RangeHandle> {
         self.store.set_present(group, true);
         let _no_merge = self.committing.read();
-        let absorbed_by = Arc::clone(&self.ranges().entry(group).or_default().absorbed_by);
+        let absorbed_by = Arc::clone(self.absorbers().entry(group).or_default());
         let range = RangeHandle::open(&self.store, group, absorbed_by)?;
-        if range.absorbed_by().is_none() {
-            self.ranges().entry(group).or_default().last_state = None;
-        }
         self.use_version(range.header.version).map(|()| range)
     }
 
@@ -274,16 +248,13 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
             if let Some((right, state)) = left.merging.take()
                 && self.absorb(left, right, &state)?
             {
-                adoptions.push((right, left.id, state));
+                adoptions.push((right, left.id));
             }
         }
         self.write(groups, records, &Vec::from_iter(adoptions.iter().map(|adoption| adoption.0)))?;
         // The left range writes these rows only after this call.
-        for (right, left, state) in adoptions {
-            let mut ranges = self.ranges();
-            let shared = ranges.entry(right).or_default();
-            shared.last_state = Some(state).filter(|state| header_in_place(state).is_none());
-            shared.absorbed_by.store(left.0, Ordering::SeqCst);
+        for (right, left) in adoptions {
+            self.absorbers().entry(right).or_default().store(left.0, Ordering::SeqCst);
         }
         Ok(())
     }
@@ -339,8 +310,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
         let stream = snapshot::stream(&self.store, &range.header, &range.extents, range.size_to_correct())?;
         self.store.check(range.id)?;
         let Some(left) = range.absorbed_by() else { return Ok(stream) };
-        let state = self.last_state(range).map(|state| state.to_vec());
-        Ok(Box::new(std::iter::once(Ok(state.unwrap_or_else(|| snapshot::of_absorbed(&range.header, left))))))
+        Ok(Box::new(std::iter::once(Ok(snapshot::of_absorbed(&range.header, left)))))
     }
 
     fn load(&self, range: &mut RangeHandle, bytes: &[u8]) -> DiskResult<usize> {
@@ -375,7 +345,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
         // Without its summary, no merge takes its extents.
         let no_merge = self.committing.read();
         self.store.write(Commit { rows: &[(key_of(SUMMARIES, group), None)], ..Commit::default() })?;
-        self.ranges().remove(&group);
+        self.absorbers().remove(&group);
         drop(no_merge);
         layout::free(&self.store, group).inspect(|()| self.store.set_present(group, false))
     }
@@ -425,7 +395,7 @@ impl<M: Machine, S: Store> DiskMachine for RowMachine<M, S> {
 
     fn holdings(&self, range: &RangeHandle) -> Holdings {
         match range.absorbed_by() {
-            Some(_) => Holdings::Absorbed { has_snapshot: self.last_state(range).is_some() },
+            Some(_) => Holdings::Absorbed { has_snapshot: false },
             None => self.key_range(range).into(),
         }
     }

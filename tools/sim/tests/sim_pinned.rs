@@ -468,3 +468,11 @@ fn recovered_child_lacks_a_command_before_the_split_of_the_lost_nodes() {
         &["operations in a child that a recovery has cut earlier"],
     )]);
 }
+
+#[test]
+fn merge_ends_through_a_lagging_member_after_the_leader_has_restarted() {
+    reach(&[(
+        "--seed 17994434012556 --profile default --ticks 3000 --dynamic-groups --on-disk --merges --backups --levels 8",
+        &["groups merged"],
+    )]);
+}

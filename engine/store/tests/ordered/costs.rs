@@ -34,7 +34,7 @@ fn loads_splits_and_merges_count_no_rows() {
     (1..=2).for_each(|group| node.tidy(group));
     assert_eq!([1, 2].map(|group| node.bytes(group)), [5_000 * 128, 3_000 * 128]);
     assert!(std::mem::take(&mut store.watch().read) < 70);
-    let state = node.ask(2, |machine, range| machine.state_in_place(range)).unwrap().unwrap();
+    let state = node.state_in_place(2).unwrap();
     node.absorb(1, 2, &state);
     node.tidy(1);
     assert_eq!((node.bytes(1), { store.watch().read }), (8_000 * 128, 0));

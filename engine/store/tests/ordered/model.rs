@@ -146,7 +146,12 @@ impl<S: Store> World<S> {
                 self.record(child, Some(0));
                 self.follower.split(group, child, &key).unwrap();
             }
-            Step::Merge(right, state) => self.follower.absorb(group, right, &state),
+            Step::Merge(right, state) => {
+                let is_frozen = self.positions.get(&right) == Some(&self.logs[&right].steps.len());
+                let may_stay = is_frozen && self.random.below(4) > 0;
+                let in_place = may_stay.then(|| self.follower.state_in_place(right)).flatten();
+                self.follower.absorb(group, right, &in_place.unwrap_or(state));
+            }
         }
         true
     }

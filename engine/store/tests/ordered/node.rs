@@ -311,9 +311,13 @@ impl<S: Store, M: Machine> Node<S, M> {
     }
 
     pub(super) fn merge(&mut self, left: u64, right: u64) {
-        let state = self.snapshot(right).unwrap();
+        let state = self.state_in_place(right).unwrap();
         self.absorb(left, right, &state);
         self.destroy(right);
+    }
+
+    pub(super) fn state_in_place(&mut self, group: u64) -> Option<Vec<u8>> {
+        self.ask(group, |machine, range| machine.state_in_place(range)).unwrap()
     }
 
     pub(super) fn destroy(&mut self, group: u64) {

@@ -42,21 +42,32 @@ fn splits_and_merges_neither_write_nor_read_rows() {
 }
 
 #[test]
-fn absorbed_range_points_left_and_keeps_its_last_snapshot() {
+fn range_that_is_absorbed_through_the_log_keeps_its_rows() {
     let (mut node, store) = with_rows(10);
     node.split(1, 2, &key(5)).unwrap();
     let state = node.snapshot(2).unwrap();
     node.absorb(1, 2, &state);
     node.write(1, &key(7), None, b"=later").unwrap();
-    assert_eq!(node.snapshot(2).unwrap(), state);
+    let mut restarted = Node::new(store);
+    assert_eq!(restarted.snapshot(2).unwrap(), state);
+    restarted.destroy(2);
+    assert_eq!(restarted.stored_rows(), 10);
+}
+
+#[test]
+fn range_that_is_absorbed_in_place_points_left() {
+    let (mut node, store) = with_rows(10);
+    node.split(1, 2, &key(5)).unwrap();
+    let state = node.state_in_place(2).unwrap();
+    node.absorb(1, 2, &state);
+    node.write(1, &key(7), None, b"=later").unwrap();
     for mut node in [node, Node::new(store)] {
         let request = wire::encode_query(&key(7), 0, b"");
         assert_eq!(node.ask(2, |machine, range| machine.query_moved(range, &request)), Some(GroupId(1)));
         assert!(node.get(2, &key(7)).is_err());
-        let has_snapshot = node.snapshot(2).unwrap() == state;
         assert_eq!(
             node.ask(2, |machine, range| machine.holdings(range)),
-            Holdings::Absorbed { has_snapshot }
+            Holdings::Absorbed { has_snapshot: false }
         );
         assert!(node.split(2, 3, &key(8)).is_err());
     }
@@ -66,8 +77,8 @@ fn absorbed_range_points_left_and_keeps_its_last_snapshot() {
 fn restarted_absorbed_range_has_a_snapshot_that_only_points_left() {
     let [(mut node, store), (mut lagging, lagging_store)] = [10; 2].map(with_rows);
     [&mut node, &mut lagging].into_iter().for_each(|node| node.split(1, 2, &key(5)).unwrap());
-    let state = node.snapshot(2).unwrap();
-    node.absorb(1, 2, &state);
+    let (state, in_place) = (node.snapshot(2).unwrap(), node.state_in_place(2).unwrap());
+    node.absorb(1, 2, &in_place);
     let pointer = Node::new(store).snapshot(2).unwrap();
     assert!(!lagging.ask(1, |machine, range| machine.accepts_merge(range, GroupId(2), &pointer)));
     lagging.install(2, &pointer).unwrap();
