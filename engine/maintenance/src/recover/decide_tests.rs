@@ -636,3 +636,19 @@ fn merged_group_that_a_feed_keeps_running_is_revived_if_its_neighbour_lacks_its_
         assert_eq!(planned.healthy.is_empty(), is_revived);
     }
 }
+
+#[test]
+fn merged_group_whose_log_has_outgrown_its_neighbours_stays_merged() {
+    for applied in [32, 60] {
+        let (mut groups, mut left) = (missed_merge(), holding(1, 45, "", None));
+        (left.report.committed_membership, left.report.absorbed) = (41, vec![(CHILD.0, 40)]);
+        let (absorbed_at, frozen_at) = (LogIndex(40), LogIndex(30));
+        let held = Intent::Merged { left: PARENT, absorbed_at, frozen_at, is_removal: false };
+        let membership = five_voters().with_intent(Some(held));
+        groups[0].1 = vec![left];
+        groups[1].1 = vec![Survivor { membership, ..holding(1, applied, "m", None) }];
+        let planned = plan(groups, &cutting_at_keys()).unwrap();
+        let recovered = Vec::from_iter(planned.groups.iter().map(|it| (it.group, it.cuts.len())));
+        assert_eq!(recovered, [(PARENT, 0)], "at {applied}");
+    }
+}

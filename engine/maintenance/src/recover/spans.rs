@@ -1,7 +1,7 @@
 //! Which survivors hold the same keys, according to their own states.
 //!
 //! A child's log continues its parent's indexes, and a merge takes the absorbing group's log beyond the other's. So of two states that
-//! hold a key, the one with the higher index is the later.
+//! hold a key, the one with the higher index is the later. Entries after a freeze do not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,7 +63,7 @@ impl<'a> Spans<'a> {
             family.is_unsure |= !matches!(best.details.held, Held::Keys(_) | Held::Absorbed);
             family.states.extend(best.span().map(|span| State {
                 key,
-                index: LogIndex(best.details.applied),
+                index: rank_of(best).index,
                 rank: rank_of(best),
                 span,
             }));

@@ -187,7 +187,8 @@ fn member_that_misses_the_freeze_gets_the_rows_from_the_log() {
         }
         halves.assert_whole(&[1]);
         let [first, second, lagging, _] = halves.written();
-        assert!([first, second] == [2 + 4; 2] && lagging >= 4, "{:?}", halves.written());
+        // Two are new. All four are copied from the log, and deleted with the upper range.
+        assert!([first, second] == [2 + 4 + 4; 2] && lagging >= 4, "{:?}", halves.written());
         assert_eq!(halves.cluster.core(3).status().snapshots_installed, 0);
     }
 }
