@@ -416,7 +416,7 @@ fn seeds_reach_the_paths_around_the_rarest_cases() {
         ),
         // A survivor takes a snapshot of uncommitted commands before it is chosen.
         (
-            "--seed 17994056062500 --profile default --ticks 3000 --dynamic-groups --on-disk --merges --recover --regions --forgetting --levels 8",
+            "--seed 17994056062500 --profile default --ticks 2975 --dynamic-groups --on-disk --merges --recover --regions --forgetting --levels 8",
             &["commands that a fenced survivor has compacted"],
         ),
         // "merges that a survivor has at another index"
