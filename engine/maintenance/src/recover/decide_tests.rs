@@ -639,16 +639,18 @@ fn merged_group_that_a_feed_keeps_running_is_revived_if_its_neighbour_lacks_its_
 
 #[test]
 fn merged_group_whose_log_has_outgrown_its_neighbours_stays_merged() {
-    for applied in [32, 60] {
+    let (absorbed_at, frozen_at) = (LogIndex(40), LogIndex(30));
+    let merged = Intent::Merged { left: PARENT, absorbed_at, frozen_at, is_removal: false };
+    let frozen = Intent::Freeze { left: PARENT, left_creation: 0, prepared_at: LogIndex(35) };
+    for (intent, applied) in [(merged.clone(), 32), (merged, 60), (frozen, 60)] {
         let (mut groups, mut left) = (missed_merge(), holding(1, 45, "", None));
         (left.report.committed_membership, left.report.absorbed) = (41, vec![(CHILD.0, 40)]);
-        let (absorbed_at, frozen_at) = (LogIndex(40), LogIndex(30));
-        let held = Intent::Merged { left: PARENT, absorbed_at, frozen_at, is_removal: false };
-        let membership = five_voters().with_intent(Some(held));
+        // Its last entry is not committed.
+        let right = survivor(1, &[(2, applied), (2, applied + 1)], Some(intent.clone()));
         groups[0].1 = vec![left];
-        groups[1].1 = vec![Survivor { membership, ..holding(1, applied, "m", None) }];
+        groups[1].1 = vec![Survivor { details: holding(1, applied, "m", None).details, ..right }];
         let planned = plan(groups, &cutting_at_keys()).unwrap();
         let recovered = Vec::from_iter(planned.groups.iter().map(|it| (it.group, it.cuts.len())));
-        assert_eq!(recovered, [(PARENT, 0)], "at {applied}");
+        assert_eq!(recovered, [(PARENT, 0)], "{intent:?} at {applied}");
     }
 }

@@ -63,7 +63,7 @@ impl<'a> Spans<'a> {
             family.is_unsure |= !matches!(best.details.held, Held::Keys(_) | Held::Absorbed);
             family.states.extend(best.span().map(|span| State {
                 key,
-                index: rank_of(best).index,
+                index: last_change(census, key.0, best),
                 rank: rank_of(best),
                 span,
             }));
@@ -156,6 +156,15 @@ impl<'a> Spans<'a> {
             .map(|state| state.key)
             .find(|key| stays(key))
     }
+}
+
+/// No key of a state has changed after this index. A survivor may not show that its freeze is committed, but the merge does.
+fn last_change(census: &Census, group: GroupId, survivor: &Survivor) -> LogIndex {
+    let index = rank_of(survivor).index;
+    let Some(Intent::Freeze { prepared_at, .. }) = survivor.membership.intent() else { return index };
+    let merges = census.groups.values().flatten().flat_map(|it| &it.report.absorbed);
+    let own = merges.filter(|(right, at)| *right == group.0 && *at > prepared_at.0);
+    own.map(|(_, at)| LogIndex(at - 1)).fold(index, Ord::min)
 }
 
 fn rank_of(survivor: &Survivor) -> Rank {
