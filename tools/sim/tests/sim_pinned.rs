@@ -476,3 +476,11 @@ fn merge_ends_through_a_lagging_member_after_the_leader_has_restarted() {
         &["groups merged"],
     )]);
 }
+
+#[test]
+fn revived_group_returns_to_a_member_that_has_seen_its_removal() {
+    reach(&[(
+        "--seed 17994434040808 --profile scale --ticks 3000 --dynamic-groups --machine kv --merges --programs --recover --long-tasks --bursts --core-moves --regions --levels 1,8",
+        &["groups recovered"],
+    )]);
+}

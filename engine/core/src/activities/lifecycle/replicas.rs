@@ -16,6 +16,7 @@ use logdrive_shard::{HardState, LogEnd, LogIndex, Lost, Membership, ReplicaNumbe
 
 use super::handler::LifecycleHandler;
 use super::proof::is_remnant;
+use crate::activities::merges::watches::OTHER_HISTORY_LEAD_MIN;
 use crate::base::replica::LocalReplica;
 use crate::base::slot::SlotFlags;
 use crate::consensus::announce::{announce, send_members};
@@ -62,7 +63,15 @@ impl LifecycleHandler<'_> {
                 end_step(self.parts, self.rafts, slot);
             }
         }
-        let is_invited = wanted > number && wanted >= self.parts.groups.replica(slot).lowest;
+        let replica = self.parts.groups.replica(slot);
+        // A group goes on after its removal only if a recovery has undone its merge. That gives new numbers to the other members.
+        let is_undone = replica.retired_by.as_deref().is_some_and(|(index, last)| {
+            last.is_removal()
+                && last.merged_into().is_some()
+                && index.plus(OTHER_HISTORY_LEAD_MIN) < committed.0
+                && !committed.1.is_removal()
+        });
+        let is_invited = wanted > number && (wanted >= replica.lowest || is_undone);
         if is_invited && (is_retired || is_remnant(self.parts, slot)) {
             if self.prove_or_set_aside(slot, (committed.0, &committed.1)).is_some() {
                 self.stop_keeping(slot);

@@ -21,7 +21,7 @@ use crate::parts::Parts;
 /// A group freezes only when the other's log is this close to its own, so that it is not frozen for long.
 pub(super) const FREEZE_LEAD_MAX: u64 = 4096;
 /// Only a recovery puts a group this far ahead of another, or a jump to one that was recovered.
-pub(super) const OTHER_HISTORY_LEAD_MIN: u64 = 1 << 38;
+pub(crate) const OTHER_HISTORY_LEAD_MIN: u64 = 1 << 38;
 
 impl MergeHandler<'_> {
     /// Takes down the watches that this poll has not needed, and answers those on this core's groups.
