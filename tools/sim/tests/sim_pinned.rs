@@ -484,3 +484,11 @@ fn revived_group_returns_to_a_member_that_has_seen_its_removal() {
         &["groups recovered"],
     )]);
 }
+
+#[test]
+fn split_ends_if_a_recovered_catalog_gives_it_the_id_of_the_neighbour() {
+    reach(&[(
+        "--seed 17994434050158 --profile default --ticks 3000 --dynamic-groups --machine kv --merges --programs --recover --bursts --comparisons --catalog --levels 8",
+        &["groups recovered"],
+    )]);
+}

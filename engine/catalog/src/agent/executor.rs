@@ -109,6 +109,8 @@ impl Agent {
                     "group {group} has more slots than when the split was asked for; split again"
                 ));
             }
+            // A catalog that a recovery has taken back may give out the id of a child that began at another slot.
+            Change::Split { at, .. } => led.next == operation.new_group && led.record.slots.end > *at,
             Change::SplitAt { key, .. } => {
                 led.next != operation.new_group && !led.record.range()?.contains(key)
             }
