@@ -166,6 +166,9 @@ pub struct Update {
     /// The ids of removed groups are joined into runs. From feature level 8 on.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) packs_removed: bool,
+    /// From here on, a split is done only if its new group begins at its key or slot. From feature level 8 on.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) checks_splits: bool,
     /// What the policy has decided.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) steps: Vec<Step>,

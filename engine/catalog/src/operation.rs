@@ -157,6 +157,18 @@ impl Operation {
         }
     }
 
+    /// Why a split has failed, if its new id belongs to a group that begins elsewhere. A recovery can make a catalog repeat an id.
+    pub(crate) fn clash_in(&self, groups: &BTreeMap<u64, GroupRecord>) -> Option<Phase> {
+        let (id, child) = groups.get_key_value(&self.new_group?)?;
+        let is_other = match &self.change {
+            Change::Split { at, .. } => child.slots.start != *at,
+            Change::SplitAt { key, .. } => child.keys.as_ref()?.start != *key,
+            _ => false,
+        };
+        is_other
+            .then(|| Phase::Failed(format!("group {id} exists already, and begins elsewhere; split again")))
+    }
+
     pub(crate) fn is_move(&self) -> bool {
         matches!(self.change, Change::Move { .. })
     }

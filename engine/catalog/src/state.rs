@@ -58,6 +58,9 @@ pub struct Catalog {
     /// Set by the first update at feature level 6.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) queues_splits: bool,
+    /// Set by the first update at feature level 8.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) checks_splits: bool,
     /// The groups have key ranges, so there may be very many.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_keys: bool,
@@ -169,7 +172,7 @@ impl Catalog {
     pub fn phase_of(&self, operation: &Operation) -> Phase {
         match self.operations.binary_search_by_key(&operation.id, |known| known.id) {
             Ok(at) if self.operations[at].change == operation.change => self.operations[at].phase.clone(),
-            _ if operation.shows_in(&self.groups) => Phase::Done,
+            _ if operation.shows_in(&self.groups) => operation.clash_in(&self.groups).unwrap_or(Phase::Done),
             _ => Phase::Failed("it was called off".to_owned()),
         }
     }
@@ -433,6 +436,7 @@ impl Catalog {
         let indexed = self.groups.range(..CATALOG_GROUPS.start).next_back().map_or(0, |(id, _)| *id);
         self.last_group = self.last_group.max(update.last_group).max(indexed);
         self.queues_splits |= update.queues_splits;
+        self.checks_splits |= update.checks_splits;
         self.end_indexed_operations();
         let mut removed = Vec::new();
         for operation in self.operations.iter_mut().filter(|operation| !operation.has_ended()) {
@@ -469,7 +473,8 @@ impl Catalog {
     fn end_indexed_operations(&mut self) {
         for operation in &mut self.operations {
             if matches!(operation.phase, Phase::Queued | Phase::Running) && operation.shows_in(&self.groups) {
-                operation.phase = Phase::Done;
+                let clash = operation.clash_in(&self.groups).filter(|_| self.checks_splits);
+                operation.phase = clash.unwrap_or(Phase::Done);
             }
         }
     }

@@ -229,3 +229,37 @@ fn only_ordered_rows_split_at_a_long_key() {
         assert_eq!(catalog.execute(split).err(), is_refused.then_some(Refusal::BadKey { group: 2 }));
     }
 }
+
+#[test]
+fn split_whose_id_belongs_to_a_group_that_begins_elsewhere_fails_once_splits_are_checked() {
+    let record = |has_keys, start: u16, end: u16, index| {
+        let mut record = GroupRecord::default();
+        (record.voters, record.version) = (vec![1, 2, 3], (1, index));
+        match has_keys {
+            true => {
+                let keys = record.keys.insert(Default::default());
+                (keys.start, keys.end) = (start.to_be_bytes()[..].into(), Some(end.to_be_bytes()[..].into()));
+            }
+            false => record.slots = start..end,
+        }
+        record
+    };
+    let update = |value| format!("LDCATOP1{}", serde_json::json!({ "update": value })).into_bytes();
+    for has_keys in [false, true] {
+        for (is_checked, start, is_done) in [(true, 500, true), (true, 400, false), (false, 400, true)] {
+            let (mut catalog, whole) = (catalog(3, 0, 0), record(has_keys, 1, 1_000, 1));
+            catalog
+                .apply(&update(serde_json::json!({ "groups": { "1": whole }, "checks_splits": is_checked })));
+            let split = match has_keys {
+                true => Change::SplitAt { group: 1, key: 500_u16.to_be_bytes()[..].into() },
+                false => Change::Split { group: 1, at: 500 },
+            };
+            let split = catalog.execute(request(&catalog, 1, &[split])).unwrap().remove(0);
+            let [lower, upper] = [(1, start), (start, 1_000)].map(|(from, to)| record(has_keys, from, to, 2));
+            let mut catalog = Catalog::decode(&catalog.encode()).unwrap();
+            catalog.apply(&update(serde_json::json!({ "groups": { "1": lower, "2": upper } })));
+            let failed = Phase::Failed("group 2 exists already, and begins elsewhere; split again".into());
+            assert_eq!(catalog.phase_of(&split), if is_done { Phase::Done } else { failed });
+        }
+    }
+}

@@ -39,6 +39,7 @@ impl Agent {
         let reserved = self.options.groups + (group.0 - CATALOG_GROUPS.start) * ids;
         update.last_group = if catalog.last_group < reserved { reserved } else { 0 };
         update.queues_splits = self.has_limits && !catalog.queues_splits;
+        update.checks_splits = self.heir.has_level && !catalog.checks_splits;
         update.has_keys = self.options.has_keys && !catalog.has_keys;
         update.packs_removed =
             self.heir.has_level && update.outcomes.values().any(|it| *it == Outcome::Removed);

@@ -194,8 +194,7 @@ impl Agent {
             (self.has_limits, self.published, self.due) = (true, None, Moment(0));
         }
         if !self.heir.has_level && level >= levels::KEPT_RULES {
-            self.heir.has_level = true;
-            self.wake_if(!self.directory.regions.is_empty());
+            (self.heir.has_level, self.due) = (true, Moment(0));
         }
         if level >= levels::REGIONS && self.own.region != self.options.region {
             (self.own.region, self.due) = (self.options.region.clone(), Moment(0));
