@@ -437,6 +437,14 @@ impl GroupRegistry {
         }
     }
 
+    /// Takes back a group's removal, which a recovery has undone.
+    pub(crate) fn note_revival(&self, group: GroupId) {
+        let mut groups = self.stripe(group).groups.0.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(origin) = groups.get_mut(&group).and_then(|entry| entry.origin.as_mut()) {
+            origin.stage = Stage::Established;
+        }
+    }
+
     /// What `core` says about an id that it has no record of, if replicas move and the node knows the id.
     pub(crate) fn foreign_status(&self, group: GroupId, core: CoreId) -> Option<Option<IdStatus>> {
         let status = |entry: &Entry| match &entry.origin {

@@ -72,6 +72,9 @@ impl LifecycleHandler<'_> {
                 && !committed.1.is_removal()
         });
         let is_invited = wanted > number && (wanted >= replica.lowest || is_undone);
+        if is_invited && is_undone {
+            self.parts.dynamic.registry.note_revival(self.parts.groups.id(slot));
+        }
         if is_invited && (is_retired || is_remnant(self.parts, slot)) {
             if self.prove_or_set_aside(slot, (committed.0, &committed.1)).is_some() {
                 self.stop_keeping(slot);
