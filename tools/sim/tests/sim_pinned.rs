@@ -492,3 +492,11 @@ fn split_ends_if_a_recovered_catalog_gives_it_the_id_of_the_neighbour() {
         &["groups recovered"],
     )]);
 }
+
+#[test]
+fn snapshot_request_ends_although_its_state_has_gone_back() {
+    reach(&[(
+        "--seed 17994434061454 --profile scale --ticks 3000 --dynamic-groups --merges --backups --levels 8",
+        &["snapshots ordered"],
+    )]);
+}

@@ -10,7 +10,7 @@ use super::queries::{
     applied_membership_bytes, configured, due_jump, is_getting_snapshot, may_become_file, must_await_child,
     renumbered,
 };
-use super::queue::{answer_waiters, on_snapshot_failed, sync_store_by, want_snapshot};
+use super::queue::{answer_waiters, fail_waiters, on_snapshot_failed, sync_store_by, want_snapshot};
 use crate::api::{Error, StateMachine};
 use crate::base::buggify::CROWDED;
 use crate::base::slot::SlotFlags;
@@ -67,12 +67,15 @@ impl SnapshotHandler<'_> {
             self.compact_log(slot);
             let newest = self.snapshots.groups[at].index;
             let is_newest = newest >= applied;
-            return answer_waiters(
-                &mut self.parts.requests,
-                self.snapshots,
-                slot,
-                if is_newest { Ok(newest) } else { Err(Error::SnapshotFailed) },
-            );
+            let result = if is_newest { Ok(newest) } else { Err(Error::SnapshotFailed) };
+            answer_waiters(&mut self.parts.requests, self.snapshots, slot, result);
+            // Any that remain need entries which a rebuilt state has yet to apply again. They have queued the group anew, and
+            // without a file to probe, nothing would end this turn.
+            let (group, life) = (self.parts.groups.id(slot), self.parts.log.generation(slot).number());
+            if !is_in_memory || !matches!(self.snapshots.store.newest(group, life), Ok(Some(_))) {
+                fail_waiters(&mut self.parts.requests, self.snapshots, slot);
+            }
+            return;
         };
         if !is_in_memory {
             return sync_store_by(self.snapshots, slot, self.parts.now);
