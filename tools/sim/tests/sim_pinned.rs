@@ -500,3 +500,11 @@ fn snapshot_request_ends_although_its_state_has_gone_back() {
         &["snapshots ordered"],
     )]);
 }
+
+#[test]
+fn paused_leader_commits_the_removal_of_a_group_that_has_ended() {
+    reach(&[(
+        "--seed 17994434061550 --profile scale --ticks 3000 --dynamic-groups --merges --auto-timing --backups --long-tasks --regions --catalog --levels 8",
+        &["groups merged"],
+    )]);
+}

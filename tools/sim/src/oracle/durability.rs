@@ -142,7 +142,10 @@ impl Durability {
                 ) || seen.is_some_and(|(before, _)| {
                     self.is_held(world, group, before, now.commit, core.term_at(changed.slot, now.commit))
                 });
-                ensure(quorum, "committed entries are on a quorum of disks", || {
+                // A leader that was paused may count an old answer after its successor has ended the group.
+                let has_ended = membership.is_removal()
+                    && self.groups.get(&group).is_some_and(|it| now.commit <= it.on_quorum);
+                ensure(quorum || has_ended, "committed entries are on a quorum of disks", || {
                     format!("{} is committed under {membership:?}", now.commit)
                 })?;
                 let agreed = self.groups.entry(group).or_default();
