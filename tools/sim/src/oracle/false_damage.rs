@@ -33,7 +33,9 @@ impl Observer for FalseDamage {
         self.suspects.extend(nodes.filter(|(_, node)| node.disk_is_suspect).map(|(node, _)| node));
         let next_poll_at = self.next_poll_at.entry(at).or_default();
         let is_due = world.now() >= *next_poll_at && !self.suspects.contains(&world.node_of(at));
-        let Some(core) = world.core(at).filter(|_| is_due) else { return Ok(()) };
+        // The process has crashed within this turn. It only seems to go on, with a disk that fails everything.
+        let is_dead = world.cluster.cores[at.0].snapshots.halted();
+        let Some(core) = world.core(at).filter(|_| is_due && !is_dead) else { return Ok(()) };
         *next_poll_at = world.now() + POLL_INTERVAL;
         let metrics = core.metrics(Moment(0));
         let found = metrics.damage_found + metrics.harmless_damage;
