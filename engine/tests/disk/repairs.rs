@@ -49,6 +49,32 @@ fn full_store_resumes_and_reapplies_entries_lost_in_recovery() {
 }
 
 #[test]
+fn snapshot_request_ends_if_a_recovery_has_lost_entries_that_cannot_be_applied() {
+    for stops_first in [false, true] {
+        let mut setup = Setup { groups: 2, ..on_disk(1) };
+        setup.on_disk.as_mut().unwrap().sync_interval = ms(5_000);
+        let mut cluster = started(setup);
+        cluster.run_for(ms(6_000));
+        [1, 2].into_iter().for_each(|key| cluster.put(2, key));
+        cluster.store(1).failures.insert(b"#\x02".to_vec(), u32::MAX);
+        if stops_first {
+            cluster.begin_put(1, 2, 2);
+            cluster.run_for(ms(50));
+        }
+        let mut store = cluster.store(1);
+        (store.is_full, store.can_recover) = (true, true);
+        drop(store);
+        cluster.begin_put(1, 1, 99);
+        cluster.run_for(ms(1_000));
+        cluster.store(1).is_full = false;
+        cluster.run_for(ms(1_000));
+        assert_eq!(cluster.store(1).recoveries, 1);
+        let answer = cluster.call(1, |port, token| Event::Snapshot { port, token, slot: by_id(2) });
+        assert_eq!(answer.result, Err(Error::SnapshotFailed), "{stops_first}");
+    }
+}
+
+#[test]
 fn stopped_leader_hands_over_to_a_follower_that_resumes_later() {
     // At the lower level, the follower does not say that it has resumed.
     for (level, patience) in [(LEVEL_WITH_LIMITS - 1, ms(7_000)), (LEVEL_WITH_LIMITS, ms(1_500))] {

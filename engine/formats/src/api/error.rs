@@ -255,9 +255,7 @@ pub enum Error {
     QueryFailed,
     /// A snapshot could not be written, or cannot be taken now. The group keeps running and its log keeps
     /// growing.
-    #[error(
-        "the snapshot could not be written and will be retried; see the group's status and the node's log"
-    )]
+    #[error("the snapshot could not be written; see the group's status and the node's log, and try again")]
     SnapshotFailed,
     /// The log reached its budget or the disk is full. Nothing was appended; reads still work.
     #[error("{}; nothing was appended; reads still work", match *budget {

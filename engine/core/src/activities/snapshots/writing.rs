@@ -69,13 +69,8 @@ impl SnapshotHandler<'_> {
             let is_newest = newest >= applied;
             let result = if is_newest { Ok(newest) } else { Err(Error::SnapshotFailed) };
             answer_waiters(&mut self.parts.requests, self.snapshots, slot, result);
-            // Any that remain need entries which a rebuilt state has yet to apply again. They have queued the group anew, and
-            // without a file to probe, nothing would end this turn.
-            let (group, life) = (self.parts.groups.id(slot), self.parts.log.generation(slot).number());
-            if !is_in_memory || !matches!(self.snapshots.store.newest(group, life), Ok(Some(_))) {
-                fail_waiters(&mut self.parts.requests, self.snapshots, slot);
-            }
-            return;
+            // Any that remain need entries which a rebuilt state may never apply again. They would queue the group for ever.
+            return fail_waiters(&mut self.parts.requests, self.snapshots, slot);
         };
         if !is_in_memory {
             return sync_store_by(self.snapshots, slot, self.parts.now);

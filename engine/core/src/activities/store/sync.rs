@@ -7,8 +7,7 @@ use logdrive_shard::{LogIndex, Moment, NodeId};
 use super::damage::{resumes_from_store, stop_on_disk};
 use super::handler::StoreHandler;
 use crate::activities::snapshots::queries::{ASK_AFTER, heartbeats, refused_transfers};
-use crate::activities::snapshots::queue::answer_waiters;
-use crate::api::Error;
+use crate::activities::snapshots::queue::{answer_waiters, fail_waiters};
 use crate::base::slot::SlotFlags;
 use crate::mutant;
 use crate::owners::apply::disk::worker::failure::Failure;
@@ -89,10 +88,14 @@ impl StoreHandler<'_> {
         for (slot, (index, log_bytes)) in self.snapshots.stored.syncing.take().unwrap_or_default() {
             if let Err(why) = &result {
                 stop_on_disk(self.parts, self.rafts, self.backend, slot, why.clone());
-                answer_waiters(&mut self.parts.requests, self.snapshots, slot, Err(Error::SnapshotFailed));
+                fail_waiters(&mut self.parts.requests, self.snapshots, slot);
                 continue;
             }
             if !self.is_covered_by_sync(slot, run) {
+                // No later sync covers a stopped group.
+                if self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
+                    fail_waiters(&mut self.parts.requests, self.snapshots, slot);
+                }
                 continue;
             }
             let index = if mutant::SYNC_COVERS_LATER.on() { self.parts.groups[slot].applied } else { index };
