@@ -144,6 +144,7 @@ impl Durability {
                 });
                 // A leader that was paused may count an old answer after its successor has ended the group.
                 let has_ended = membership.is_removal()
+                    && index <= now.commit
                     && self.groups.get(&group).is_some_and(|it| now.commit <= it.on_quorum);
                 ensure(quorum || has_ended, "committed entries are on a quorum of disks", || {
                     format!("{} is committed under {membership:?}", now.commit)
