@@ -39,8 +39,11 @@ impl Halves {
     }
 
     pub(super) fn at_level(level: u16, count: u8) -> Halves {
-        let mut setup =
-            Setup { on_disk: Some(DiskSettings::default()), level, preferred: false, ..dynamic(4) };
+        Halves::with(Setup { level, ..dynamic(4) }, count)
+    }
+
+    fn with(setup: Setup, count: u8) -> Halves {
+        let mut setup = Setup { on_disk: Some(DiskSettings::default()), preferred: false, ..setup };
         setup.settings.balance_leaders = false;
         let (mut cluster, stores) = (Cluster::stopped(setup), <[Watched; 4]>::default());
         for (node, store) in (1..).zip(stores.clone()) {
@@ -107,12 +110,24 @@ impl Halves {
     fn leave_3_at(&mut self, step: &str) {
         self.cluster.begin(1, 1, merge(2));
         self.reach(3, 1, step);
-        let slot = self.cluster.core(3).slot_of(GroupId(1)).unwrap().0;
+        self.hide_entries(1, &[3]);
+    }
+
+    fn hide_entries(&mut self, group: u64, nodes: &[u32]) {
+        let slot = |node: &u32| (*node, self.cluster.core(*node).slot_of(GroupId(group)).unwrap().0);
+        let slots = Vec::from_iter(nodes.iter().map(slot));
         self.cluster.tamper = Some(Box::new(move |_, (_, to), frame| {
             let view = FrameView::parse(&frame, VERSION_MAX).unwrap();
-            let is_hidden = to == 3 && view.appends().any(|(address, ..)| address.slot == slot);
+            let is_hidden = view.appends().any(|(address, ..)| slots.contains(&(to, address.slot)));
             if is_hidden { Vec::new() } else { vec![frame] }
         }));
+    }
+
+    /// Holds group 2's log for a feed.
+    fn hold(&mut self, from: LogIndex) {
+        let request = Request::hold_changes("feed", from, 1 << 20);
+        let kind = Route::of(GroupId(2), &request).kind().unwrap();
+        self.cluster.call(1, |port, token| kind.event(port, token, by_id(2), b"feed")).result.unwrap();
     }
 
     /// Destroys nodes 1 and 2, and recovers from node 3.
@@ -260,6 +275,43 @@ fn member_that_has_lost_the_rows_gets_a_snapshot() {
 }
 
 /// It could not apply the merge, and would count for a majority without the rows.
+/// Node 3 has the freeze but has yet to confirm it. It lacks two later entries, which a snapshot on node 2 covers.
+fn with_entries_after_the_freeze() -> Halves {
+    let mut setup = Setup { level: 7, ..dynamic(4) };
+    setup.settings.snapshots.keep_trailing_entries = 0;
+    let mut halves = Halves::with(setup, 2);
+    let last = |halves: &mut Halves| halves.cluster.replica_status(1, 2).unwrap().raft.last;
+    let from = last(&mut halves).next();
+    halves.hold(from);
+    halves.cluster.workers(3).stalled.insert(2);
+    halves.cluster.begin(1, 1, merge(2));
+    halves.reach(3, 2, "Freeze");
+    halves.cluster.run_for(ms(150));
+    halves.hide_entries(2, &[3]);
+    for _ in 0..2 {
+        let from = last(&mut halves).next();
+        halves.hold(from);
+    }
+    halves.cluster.run_for(ms(150));
+    halves.cluster.snapshot(2, by_id(2));
+    halves
+}
+
+#[test]
+fn merge_ends_without_its_leader_although_a_member_lags_behind_the_freeze() {
+    let mut halves = with_entries_after_the_freeze();
+    halves.hide_entries(2, &[2, 3]);
+    halves.cluster.workers(3).stalled.clear();
+    halves.reach(2, 1, "Absorb");
+    halves.cluster.run_for(ms(150));
+    halves.cluster.kill(1);
+    halves.cluster.tamper = None;
+    halves.reach(3, 2, "Merged");
+    halves.cluster.start(1);
+    halves.assert_whole(&[1]);
+    assert_eq!(halves.written(), [0; 4]);
+}
+
 #[test]
 fn new_member_begins_after_the_merge() {
     let mut halves = Halves::new(2);
@@ -394,9 +446,7 @@ fn removed_range_survives_restart_during_interrupted_recovery() {
 fn hollow_range_abstains_in_comparisons() {
     let mut halves = Halves::new(2);
     let first = halves.cluster.replica_status(1, 2).unwrap().snapshot.log_first;
-    let request = Request::hold_changes("feed", first, 1 << 20);
-    let kind = Route::of(GroupId(2), &request).kind().unwrap();
-    halves.cluster.call(1, |port, token| kind.event(port, token, by_id(2), b"feed")).result.unwrap();
+    halves.hold(first);
     halves.leave_3_at("CommitMerge");
     halves.cluster.run_for(ms(3_000));
     let (sender, result) = std::sync::mpsc::channel();

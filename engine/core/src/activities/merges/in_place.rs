@@ -1,6 +1,6 @@
 //! Merging without the data: each member takes it over from its node's own replica of the right group.
 //!
-//! The parcel then only names the frozen state, so the log no longer suffices to apply the merge. Four rules make up for that.
+//! The parcel then only names the frozen state, so the log no longer suffices to apply the merge. Five rules make up for that.
 //!
 //! 1. **Every member confirms** that its store durably holds that state. Otherwise the leader sends the whole state instead.
 //! 2. **The right replica stays** until the left one on its node is durable beyond `Absorb`. It neither retires, nor takes a snapshot
@@ -9,6 +9,9 @@
 //! 3. **No new member replays the merge.** A member confirms only once its log lacks the first entry, so a new one needs a snapshot.
 //!    That is never older than the merge (`oldest_export`).
 //! 4. **No backup replays it.** Its entries end before `Absorb`, and it goes on from a later snapshot (`backup/entries.rs`).
+//! 5. **The right group ends without snapshots.** A replica that has handed its data over has none to send. So each keeps the
+//!    entries from the freeze on until its end is durable (`snapshots/compaction.rs`), and one whose log begins later
+//!    does not confirm.
 //!
 //! A member that loses the right replica's data even so counts as damaged, and gets its leader's snapshot.
 

@@ -131,7 +131,12 @@ impl MergeHandler<'_> {
             return None;
         }
         let index = if mutant::PACKED_EARLY.on() { LogIndex(0) } else { frozen_at };
-        let may_stay = wanted == Wanted::InPlace;
+        // Without the entries from the freeze on, it could not bring a lagging member to the end of a merge in place.
+        let stored = self.parts.log.wal().entries(self.parts.groups[slot].stream);
+        let may_stay = wanted == Wanted::InPlace && stored.is_some_and(|(first, _)| first <= frozen_at.0);
+        if wanted == Wanted::InPlace && !may_stay && self.machine.state_bytes(slot) > MERGE_BYTES_MAX {
+            return Some(Err(MergeRefusal::Stalled));
+        }
         let packed = self.run_errand(slot, index, Errand::Pack { may_stay })?;
         // It may be the result of an earlier request.
         let is_unwanted = |parcel: &Vec<u8>| !may_stay && Parcel::checksum_in_place(parcel).is_some();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logdrive_shard::{Consumer, LogIndex};
+use logdrive_shard::{Consumer, Intent, LogIndex};
 
 use super::handler::SnapshotHandler;
 use super::queries::unreadable;
@@ -74,6 +74,22 @@ impl SnapshotHandler<'_> {
         LogIndex(holders.map(|consumer| consumer.position.0.saturating_sub(1)).min().unwrap_or(u64::MAX))
     }
 
+    /// The index after which a frozen group's entries stay. Once a merge has taken its data, no snapshot can replace them.
+    fn kept_after_freeze(&self, slot: u32) -> Option<LogIndex> {
+        let (index, members) = self.rafts[slot as usize].committed_membership();
+        let frozen_at = match *members.intent()? {
+            Intent::Freeze { .. } => index,
+            // A restart would find it frozen.
+            Intent::Merged { frozen_at, .. } if self.snapshots.groups[slot as usize].index < index => {
+                frozen_at
+            }
+            _ => return None,
+        };
+        // A start may know the term of the freeze only from that entry.
+        let kept = LogIndex(frozen_at.0.saturating_sub(1));
+        (self.backend.hands_data_over() && !mutant::FROZEN_LOG_CUT.on()).then_some(kept)
+    }
+
     /// Discards the entries up to `trailing` before `upto`, which a durable snapshot covers.
     pub(crate) fn cut_log(&mut self, slot: u32, upto: LogIndex, trailing: u64) {
         let at = slot as usize;
@@ -83,6 +99,7 @@ impl SnapshotHandler<'_> {
             return;
         }
         let (raft, held) = (&self.rafts[at], self.held_for_consumers(slot));
+        let held = self.kept_after_freeze(slot).map_or(held, |kept| held.min(kept));
         // A repair that no peer can serve ends only when the damaged entries are discarded.
         let damaged = unreadable(&self.parts.groups, &self.parts.log, Slot(slot)).filter(|_| trailing == 0);
         let held = damaged.map_or(held, |(_, last)| held.max(last));
