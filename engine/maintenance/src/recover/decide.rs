@@ -435,6 +435,14 @@ fn decide_stateless<'a>(
         Some((parent, choice))
             if splits(choice.chosen) && choice.chosen.membership.shares_child_with(choice.chosen.node()) =>
         {
+            // A parent gives its child a state only on its own core.
+            let is_apart = |own: &Survivor| {
+                let mut replicas = survivors.iter().filter(|it| it.number().is_some());
+                replicas.any(|it| it.node() == own.node() && it.place != own.place)
+            };
+            if choice.survivors.iter().filter(|it| it.has_state()).all(is_apart) {
+                return decision.plan.without_survivor.push(key.0);
+            }
             let planned =
                 GroupRecovery { group: key.0, from_parent: Some(parent.group), ..choice.describe() };
             return decision.plan.groups.push(GroupRecovery { cuts: Vec::new(), ..planned });

@@ -264,6 +264,15 @@ fn empty_child_depends_on_how_far_its_parent_got() {
 }
 
 #[test]
+fn empty_child_on_another_core_is_planned_as_lost() {
+    let split = Intent::Split { child: CHILD, argument: b"m".to_vec(), reserved_at: RESERVED_AT };
+    let parent = survivor(1, &[(2, 20), (2, 21)], Some(split));
+    let child = Survivor { place: (NodeId(1), CoreId(1)), ..survivor(1, &[(0, 0)], None) };
+    let planned = plan_split(parent, child, &RecoverOptions::new(&[])).unwrap();
+    assert_eq!((planned.without_survivor, planned.groups.len()), (vec![CHILD], 1));
+}
+
+#[test]
 fn uncommitted_split_yields_to_a_later_child() {
     let split = Intent::Split { child: CHILD, argument: b"m".to_vec(), reserved_at: RESERVED_AT };
     let groups = vec![
