@@ -229,8 +229,9 @@ logdrive_testkit_base::mounting_tests!(snapshots_beyond_the_machines_memory_are_
 fn snapshots_beyond_the_machines_memory_are_refused() {
     let (parent, shape) = (temp_dir(), |more| Shape { nodes: 1, groups: 1, more, ..Shape::default() });
     let (dir, meminfo) = (parent.path().join("backups"), parent.path().join("meminfo"));
-    let old = Cluster::start(shape(""));
-    super::transfers::write(&old, 0..64);
+    // Compressed, the keys would fit.
+    let old = Cluster::start(shape("[snapshots]\ncompression = 'lz4'\n"));
+    (0..8).for_each(|key| old.client().set::<_, _, ()>(key, vec![7_u8; 1 << 19]).unwrap());
     done(&old, "group snapshot 1");
     back_up(&old.nodes[0].clients, &dir, "0");
     std::fs::write(&meminfo, "MemTotal: 1024 kB\n").unwrap();

@@ -100,10 +100,18 @@ pub fn restore(
     let groups = reader.groups().iter().map(|group| new_group(&layout, options, group));
     let (own, others): (Vec<_>, Vec<_>) = groups.partition(|group| group.members.contains(settings.node));
     let pieces = own.iter().flat_map(|group| &group.backup.pieces);
-    // Entries may overwrite each other, but every snapshot is loaded whole.
-    let bytes = pieces.clone().filter(|piece| piece.after.is_none()).map(|piece| piece.bytes).sum();
-    if let Some(memory_bytes) = options.memory_bytes.filter(|memory_bytes| *memory_bytes < bytes) {
-        return Err(RestoreError::TooLarge { bytes, memory_bytes });
+    if let Some(memory_bytes) = options.memory_bytes {
+        // Entries may overwrite each other, but every snapshot is loaded whole, and uncompressed.
+        let mut bytes = 0_u64;
+        for backup in own.iter().map(|group| group.backup) {
+            if let Some(base) = backup.pieces.first().filter(|piece| piece.after.is_none()) {
+                let content_bytes = reader.snapshot(&backup.key, base)?.header().content_bytes;
+                bytes = bytes.saturating_add(base.bytes.max(content_bytes));
+            }
+        }
+        if memory_bytes < bytes {
+            return Err(RestoreError::TooLarge { bytes, memory_bytes });
+        }
     }
     let mut restored = Restored {
         backup: reader.info().clone(),
