@@ -440,7 +440,8 @@ fn decide_stateless<'a>(
                 let mut replicas = survivors.iter().filter(|it| it.number().is_some());
                 replicas.any(|it| it.node() == own.node() && it.place != own.place)
             };
-            if choice.survivors.iter().filter(|it| it.has_state()).all(is_apart) {
+            if choice.survivors.iter().filter(|it| it.has_state() && has_cut(it, parent.index)).all(is_apart)
+            {
                 return decision.plan.without_survivor.push(key.0);
             }
             let planned =

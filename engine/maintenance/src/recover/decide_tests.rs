@@ -268,8 +268,15 @@ fn empty_child_on_another_core_is_planned_as_lost() {
     let split = Intent::Split { child: CHILD, argument: b"m".to_vec(), reserved_at: RESERVED_AT };
     let parent = survivor(1, &[(2, 20), (2, 21)], Some(split));
     let child = Survivor { place: (NodeId(1), CoreId(1)), ..survivor(1, &[(0, 0)], None) };
-    let planned = plan_split(parent, child, &RecoverOptions::new(&[])).unwrap();
-    assert_eq!((planned.without_survivor, planned.groups.len()), (vec![CHILD], 1));
+    // A second parent helps only if it has the split too.
+    let twin = Survivor { place: (NodeId(2), CoreId(0)), ..parent.clone() };
+    let others = [(None, true), (Some(survivor(2, &[(2, 10)], None)), true), (Some(twin), false)];
+    for (other, is_lost) in others {
+        let parents = ((PARENT, Vec::new()), Vec::from_iter([parent.clone()].into_iter().chain(other)));
+        let children = (child_key(CHILD, PARENT, RESERVED_AT), vec![child.clone()]);
+        let planned = plan(vec![parents, children], &RecoverOptions::new(&[])).unwrap();
+        assert_eq!((planned.without_survivor == [CHILD], planned.groups.len() == 1), (is_lost, is_lost));
+    }
 }
 
 #[test]
