@@ -389,7 +389,7 @@ impl Group {
     /// index that it covers. If nothing was applied since the last snapshot, that one is reused. The log may
     /// then discard entries that it no longer needs.
     ///
-    /// Fails with `SnapshotFailed` if the snapshot could not be written. The engine retries later.
+    /// Fails with `SnapshotFailed` if the snapshot could not be written.
     pub fn snapshot(&self) -> impl Future<Output = Result<LogIndex, Error>> + Send + use<> {
         let group = self.clone();
         async move {

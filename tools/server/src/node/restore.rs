@@ -64,7 +64,7 @@ pub(super) fn run(args: &Args, config: &NodeConfig) -> Result<Exit, Failure> {
         RestoreError::TooLarge { bytes, memory_bytes } => Failure::with_help(
             Exit::Refused,
             format!(
-                "this node's snapshots in the backup have {}, but it has only {} of memory for them",
+                "this node's snapshots in the backup have {} uncompressed, but it has only {} of memory for them",
                 Bytes(bytes),
                 Bytes(memory_bytes)
             ),
