@@ -508,3 +508,11 @@ fn paused_leader_commits_the_removal_of_a_group_that_has_ended() {
         &["groups merged"],
     )]);
 }
+
+#[test]
+fn lost_sole_voter_goes_on_with_a_merge_before_it_learns_of_the_recovery() {
+    reach(&[(
+        "--seed 17994434070853 --profile disk --ticks 3000 --dynamic-groups --on-disk --merges --recover --comparisons --regions --levels 8",
+        &["lost nodes that learn of the recovery"],
+    )]);
+}

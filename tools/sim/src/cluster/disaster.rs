@@ -44,6 +44,11 @@ impl Disaster {
         if self.keeps_catalog && self.informed.contains(&node) { &self.lost } else { &[] }
     }
 
+    /// Whether a lost node is back, and has yet to reach a survivor. Nothing can keep it from serving its groups until then.
+    pub(crate) fn serves_old_history(&self, node: usize) -> bool {
+        self.have_returned && self.intact.contains(&node) && !self.standing(node).is_left_out
+    }
+
     pub(crate) fn standing(&self, node: usize) -> Standing {
         self.standings.get(&node).cloned().unwrap_or_default()
     }

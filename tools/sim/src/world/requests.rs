@@ -175,7 +175,9 @@ pub(super) fn race_with_intents(world: &mut World, at: CoreAt, changed: &[Change
         let Some(live) = &world.cluster.cores[at.0].live else { break };
         let (port, (membership, index)) = (live.port, live.core.membership(slot));
         let is_merging = membership.intent().and_then(Intent::merge_partner).is_some();
-        if !is_merging && !matches!(membership.intent(), Some(Intent::Split { .. } | Intent::Remove)) {
+        if (!is_merging && !matches!(membership.intent(), Some(Intent::Split { .. } | Intent::Remove)))
+            || world.cluster.disaster.serves_old_history(world.cluster.node_of(at))
+        {
             continue;
         }
         if before.commit < index && index <= now.commit && chance(world.group_operator.random(), 8) {
