@@ -516,3 +516,11 @@ fn lost_sole_voter_goes_on_with_a_merge_before_it_learns_of_the_recovery() {
         &["lost nodes that learn of the recovery"],
     )]);
 }
+
+#[test]
+fn child_commits_its_first_entry_just_before_a_clean_stop() {
+    reach(&[(
+        "--seed 17994434071773 --profile membership --ticks 3000 --dynamic-groups --merges --long-tasks --forgetting --levels 8",
+        &["groups established"],
+    )]);
+}

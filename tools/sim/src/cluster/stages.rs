@@ -7,7 +7,7 @@ use logdrive_shard::{Intent, Term};
 use super::directory::{GroupRecord, Stage};
 use super::disaster::Refounding;
 use super::node::CoreAt;
-use super::state::Cluster;
+use super::state::{Cluster, NO_GROUP};
 use crate::check::{ChangedSlot, CheckResult, ensure};
 use crate::counts::{Counts, Tally};
 use crate::machine::effects::{Cut, Forwarding, Join, Reshape};
@@ -76,6 +76,20 @@ pub(crate) fn take_events(setup: &Setup, cluster: &mut Cluster, at: CoreAt) -> V
     let live =
         cluster.cores[at.0].live.as_mut().filter(|_| setup.shape.is_dynamic || setup.shape.has_programs);
     live.map_or_else(Vec::new, |live| live.core.take_group_events())
+}
+
+/// Enters the children that have first committed since a core's last turn. A clean stop saves that, and the start shows no change.
+pub(crate) fn note_children_at_close(setup: &Setup, cluster: &mut Cluster, at: CoreAt) {
+    let Some(live) = cluster.cores[at.0].live.as_ref().filter(|_| setup.shape.is_dynamic) else { return };
+    let mut groups = Vec::new();
+    live.core.slot_list(&mut groups);
+    for (slot, now) in (0..).map(Slot).zip(groups).filter(|(_, now)| now.id != NO_GROUP) {
+        if live.core.term_at(slot, now.commit) > Some(Term(1))
+            && cluster.directory[now.id].stage == Stage::CutOff
+        {
+            cluster.directory.advance(now.id, Stage::Established);
+        }
+    }
 }
 
 /// Enters what a core's groups have committed.

@@ -10,6 +10,7 @@ use crate::clock::{MILLISECOND, NEVER, SECOND};
 use crate::cluster::coverage::{collect_counters, count_disk_faults, count_snapshot_faults};
 use crate::cluster::crashes::{clear_read_corruption, maybe_leave_down};
 use crate::cluster::node::{CoreAt, CoreStall};
+use crate::cluster::stages::note_children_at_close;
 use crate::counts::Tally;
 use crate::plan::fault::{Stop, TurnPoint};
 
@@ -42,6 +43,9 @@ pub(crate) fn stop_node(world: &mut World, node: usize, how: Stop) -> CheckResul
 
 fn stop_core(world: &mut World, at: CoreAt, how: Stop) -> CheckResult {
     show_disk(world, at)?;
+    if how == Stop::Clean {
+        note_children_at_close(&world.setup, &mut world.cluster, at);
+    }
     collect_counters(&world.cluster, &mut world.reached, at);
     world.operators.forget_changes(at);
     count_disk_faults(&mut world.cluster, &mut world.injected, at);
