@@ -274,7 +274,6 @@ fn member_that_has_lost_the_rows_gets_a_snapshot() {
     assert!(halves.written()[2] >= 3);
 }
 
-/// It could not apply the merge, and would count for a majority without the rows.
 /// Node 3 has the freeze but has yet to confirm it. It lacks two later entries, which a snapshot on node 2 covers.
 fn with_entries_after_the_freeze() -> Halves {
     let mut setup = Setup { level: 7, ..dynamic(4) };
@@ -312,6 +311,7 @@ fn merge_ends_without_its_leader_although_a_member_lags_behind_the_freeze() {
     assert_eq!(halves.written(), [0; 4]);
 }
 
+/// It could not apply the merge, and would count for a majority without the rows.
 #[test]
 fn new_member_begins_after_the_merge() {
     let mut halves = Halves::new(2);
