@@ -76,6 +76,8 @@ impl Mounted {
     /// Mounts it again, once nothing uses it.
     pub fn restore_power(&self) {
         retry("the unmount", || run("umount", &[&self.root]));
+        // Another test's mount namespace may have a copy of the mount, which keeps the stopped file system. This detaches all copies.
+        std::fs::remove_dir(&self.root).and_then(|()| std::fs::create_dir(&self.root)).unwrap();
         retry("the mount", || run("mount", &["-o".as_ref(), "loop".as_ref(), &self.image(), &self.root]));
     }
 
