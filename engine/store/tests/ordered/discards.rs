@@ -3,8 +3,12 @@
 use std::ops::ControlFlow;
 
 use logdrive::api::{DiskSettings, GroupOperation, ReadPolicy};
-use logdrive::core::{DiskStore, Event};
-use logdrive::maintenance::{BackupOptions, RecoverOptions, RecoveryPlan, backup, plan_recovery, recover};
+use logdrive::core::{CoreId, DiskStore, Event};
+use logdrive::maintenance::{
+    BackupOptions, RecoverOptions, RecoveryPlan, Transport, backup, plan_recovery, recover,
+};
+use logdrive::wire::maintenance::Question;
+use logdrive::wire::maintenance::recovery::{Fence, Position};
 use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_rows::layout::{SPACES, SUMMARIES};
 use logdrive_rows::{Commit, MemoryStore, RowMachine, Store, wire};
@@ -47,6 +51,17 @@ impl Scene {
         cluster.run_for(ms(3_000));
         cluster.kill_each([2, 3]);
         cluster.start(1);
+        scene
+    }
+
+    /// The same, and group 2 is removed. No node knows where it ended, so nothing leads to group 3.
+    fn after_forgotten_neighbour() -> Scene {
+        let mut scene = Scene::after_missed_splits(&[3, 4, 5]);
+        scene.cluster.insist_on(2, GroupOperation::Remove);
+        scene.cluster.kill(1);
+        scene.cluster.run_for(ms(3_000));
+        [4, 5].into_iter().for_each(|node| scene.cluster.restart(node));
+        scene.cluster.start(1);
         scene
     }
 
@@ -200,15 +215,23 @@ fn recovery_sets_a_removed_last_copy_aside() {
 
 #[test]
 fn removed_neighbour_proves_nothing_about_the_keys_above_it() {
-    let mut scene = Scene::after_missed_splits(&[3, 4, 5]);
-    scene.cluster.insist_on(2, GroupOperation::Remove);
-    scene.cluster.kill(1);
-    scene.cluster.run_for(ms(3_000));
-    // They forget where the group ended.
-    [4, 5].into_iter().for_each(|node| scene.cluster.restart(node));
-    scene.cluster.start(1);
+    let mut scene = Scene::after_forgotten_neighbour();
     scene.cluster.run_for(ms(10_000));
     assert_eq!((scene.stored_rows(), scene.files_set_aside()), (0, 1));
+}
+
+#[test]
+fn fenced_replica_stays_for_its_recovery_although_no_owner_can_be_found() {
+    let mut scene = Scene::after_forgotten_neighbour();
+    scene.cluster.run_until(ms(10_000), |cluster| cluster.leading(1).is_some());
+    let floors = vec![Position { group: 1, term: 1_000, index: 1 << 40 }];
+    let request = Fence { floors, create: Vec::new() }.for_core(CoreId(0));
+    scene.cluster.transport().exchange(vec![(NodeId(1), request)], ms(1_000)).remove(0).unwrap();
+    scene.cluster.run_for(ms(10_000));
+    assert_eq!((scene.stored_rows(), scene.files_set_aside()), (3, 0));
+    scene.recover(&[NodeId(2), NodeId(3)]);
+    scene.cluster.run_for(ms(3_000));
+    assert_eq!((scene.stored_rows(), scene.finding(), scene.files_set_aside()), (0, String::new(), 1));
 }
 
 #[test]

@@ -114,8 +114,9 @@ impl LifecycleHandler<'_> {
         {
             return None;
         }
-        let proof = match self.parts.retirements.searches.get(&slot).is_some_and(|search| search.is_dead_end)
-        {
+        let is_dead_end = self.parts.retirements.searches.get(&slot).is_some_and(|search| search.is_dead_end);
+        // A recovery may continue from a replica that it has fenced, so only it lets that one go.
+        let proof = match is_dead_end && !self.rafts[slot as usize].is_fenced() {
             true => self.prove_or_set_aside(slot, (index, &members)),
             false => self.prove(slot, (index, &members)),
         };
