@@ -524,3 +524,11 @@ fn child_commits_its_first_entry_just_before_a_clean_stop() {
         &["groups established"],
     )]);
 }
+
+#[test]
+fn guest_is_merged_into_a_group_with_an_older_neighbour() {
+    reach(&[(
+        "--seed 17995200000944 --profile network --ticks 3000 --dynamic-groups --merges --auto-timing --long-tasks --comparisons --levels 5,8",
+        &["groups established"],
+    )]);
+}

@@ -42,6 +42,8 @@ pub(crate) struct OwnerSearch {
     pub(crate) candidates: BTreeSet<GroupId>,
     /// The candidate whose keys end just below them.
     passed: Option<GroupId>,
+    /// Until a newer state has answered, an older one may only be a replica that lags.
+    has_met_newer: bool,
     /// It has met a removed group or a gap, so some keys may never have an owner again.
     pub(crate) is_dead_end: bool,
     pub(crate) proof: Option<Proof>,
@@ -94,6 +96,7 @@ impl OwnerSearch {
             expected,
             candidates,
             passed: None,
+            has_met_newer: false,
             is_dead_end: false,
             proof: None,
             heirs: Vec::new(),
@@ -153,9 +156,13 @@ impl OwnerSearch {
             self.bound_keys(custody);
         }
         let Some(unproven) = self.unproven.as_mut().filter(|_| is_asked) else { return false };
+        self.has_met_newer |= matches!(custody, Custody::Holds(_, rank) if *rank > self.state.1);
         let next = match custody {
             _ if self.proof.is_some() => None,
-            Custody::Keyless => None,
+            Custody::Keyless => {
+                self.is_dead_end |= group == self.expected;
+                None
+            }
             Custody::Holds(_, rank) if group == self.state.0 && rank.configured_at < self.configured_at => {
                 None
             }
@@ -174,13 +181,14 @@ impl OwnerSearch {
                 self.passed = Some(group);
                 Some(self.expected)
             }
-            Custody::Holds(held, rank) => {
-                // A machine may absorb a group that was no neighbour, and no link leads to lower keys.
-                let is_above = unproven.keys().is_some_and(|keys| held.start > keys.start);
-                self.is_dead_end |= is_above && group == self.expected && *rank > self.state.1;
+            Custody::Holds(held, _) => {
                 let ends = held.end.as_ref().zip(unproven.keys());
                 let next = ends.filter(|(end, keys)| **end <= keys.start).map(|_| GroupId(held.next));
-                self.expected = next.filter(|_| group == self.expected).unwrap_or(self.expected);
+                if group == self.expected {
+                    // A machine may absorb a group that was no neighbour. Its keys then lie below the links, or where an older group is.
+                    self.is_dead_end |= next.is_none() && self.has_met_newer && group != self.state.0;
+                    self.expected = next.unwrap_or(group);
+                }
                 next
             }
             Custody::MergedInto(left) => {
@@ -195,10 +203,11 @@ impl OwnerSearch {
                 None
             }
         };
-        // A machine need not know which group follows its keys.
-        self.is_dead_end |= self.proof.is_none() && self.expected == GroupId(0);
         let is_new =
             next.is_some_and(|next| self.candidates.len() < CANDIDATES_MAX && self.candidates.insert(next));
+        // A machine need not know which group follows its keys, and the candidates are limited.
+        let cannot_ask = self.expected == GroupId(0) || !self.candidates.contains(&self.expected);
+        self.is_dead_end |= self.proof.is_none() && cannot_ask;
         if is_new {
             self.ask_at = now;
         }
@@ -217,6 +226,44 @@ mod tests {
         search.unproven = Some(Unproven::new(GroupId(1), Span::default(), rank(10)));
         let lower = Span { end: Some(vec![4]), ..Span::default() };
         search.hear(Moment(0), GroupId(1), &Custody::Holds(lower, rank(20)));
+        assert_eq!((search.proof, search.is_dead_end), (None, true));
+    }
+
+    /// Group 1 has had the keys from 4 on, and was merged into group 2.
+    fn merged_search() -> OwnerSearch {
+        let rank = Rank::new(LogIndex(10), LogIndex(10), None);
+        let mut search = OwnerSearch::new((GroupId(1), rank), LogIndex(12), GroupId(2), Moment(0));
+        search.unproven = Some(Unproven::new(GroupId(1), Span { start: vec![4], ..Span::default() }, rank));
+        search
+    }
+
+    fn holds(start: u8, end: Option<u8>, next: u64, index: u64) -> Custody {
+        let span = Span { start: vec![start], end: end.map(|end| vec![end]), next, ..Span::default() };
+        Custody::Holds(span, Rank::new(LogIndex(index), LogIndex(index), None))
+    }
+
+    #[test]
+    fn older_or_keyless_neighbour_of_the_absorbing_group_is_a_dead_end() {
+        for end in [2, 4, 6] {
+            for neighbour in [holds(end, None, 0, 7), holds(9, None, 0, 7), Custody::Keyless] {
+                let mut search = merged_search();
+                // This replica only lags.
+                search.hear(Moment(0), GroupId(2), &holds(0, None, 0, 5));
+                search.hear(Moment(0), GroupId(2), &holds(0, Some(end), 3, 20));
+                assert_eq!((search.expected, search.is_dead_end), (GroupId(3), false));
+                search.hear(Moment(0), GroupId(3), &neighbour);
+                assert_eq!((search.proof, search.is_dead_end), (None, true), "{end}, {neighbour:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn too_many_links_are_a_dead_end() {
+        let mut search = merged_search();
+        for group in (2..).take(CANDIDATES_MAX) {
+            assert!(!search.is_dead_end);
+            search.hear(Moment(0), GroupId(group), &holds(0, Some(1), group + 1, 20));
+        }
         assert_eq!((search.proof, search.is_dead_end), (None, true));
     }
 
