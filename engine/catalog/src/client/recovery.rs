@@ -212,6 +212,9 @@ impl Mender<'_> {
                 Ok(None)
             })
             .await?;
+            // One that they have just founded answers until they hear of this one, which inherits nothing that it is told.
+            let is_known = || self.client.0.service.directory().catalog > Some(group);
+            self.retry("a new catalog", async || Ok(is_known().then_some(()))).await?;
         }
         let replicas = self.recovered.groups.iter().map(|group| group.old_voters.len() as u8).max();
         Ok(replicas.filter(|replicas| *replicas > 0))

@@ -16,7 +16,7 @@ use crate::admin::cluster::{AdminError, Deadline, words};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What the catalog has to learn.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Losses {
     pub(crate) groups: BTreeSet<u64>,
     pub(crate) nodes: BTreeSet<u32>,
@@ -27,6 +27,8 @@ pub(crate) struct Losses {
 /// The catalog after a recovery. Its index may lack slots, so nothing here waits for them.
 pub(crate) struct RecoveredCatalog {
     client: CatalogClient,
+    /// The group that this command has created for it.
+    rebuilt: Option<u64>,
     /// The operations that give lost slots to new groups.
     reclaims: Vec<Operation>,
 }
@@ -35,17 +37,24 @@ impl RecoveredCatalog {
     /// Reads the catalog. One that `is_lost` is replaced first.
     pub(crate) fn open(common: &CommonArgs, is_lost: bool) -> Result<RecoveredCatalog, Failure> {
         let mut cluster = common.cluster()?;
-        if is_lost {
-            match cluster.ask_leader::<Value>(&words(&["CATALOG", "REBUILD"], &[]), Deadline::after(PATIENCE))
-            {
-                // Nodes that have never heard of a catalog found one by themselves.
-                Err(failed) if failed.refusal().code != "HASCATALOG" => return Err(admin_failure(&failed)),
-                _ => {}
-            }
-        }
+        let (request, deadline) = (words(&["CATALOG", "REBUILD"], &[]), Deadline::after(PATIENCE));
+        let rebuilt = match is_lost.then(|| cluster.ask_leader::<Value>(&request, deadline)) {
+            Some(Ok(reply)) => reply["group"].as_u64(),
+            // Nodes that have never heard of a catalog found one by themselves.
+            Some(Err(failed)) if failed.refusal().code != "HASCATALOG" => return Err(admin_failure(&failed)),
+            _ => None,
+        };
         let mut client = CatalogClient::new(cluster, PATIENCE)?;
         client.try_refresh().map_err(|failed| stopped(&failed))?;
-        Ok(RecoveredCatalog { client, reclaims: Vec::new() })
+        Ok(RecoveredCatalog { client, rebuilt, reclaims: Vec::new() })
+    }
+
+    /// Whether the catalog that has answered is neither older than `newest` nor replaced by this command. One that the nodes have just
+    /// founded answers until they hear of its successor. Each lists only itself, and only after the other groups.
+    pub(crate) fn is_in_charge(&self, newest: Option<u64>) -> bool {
+        self.rebuilt
+            .max(newest)
+            .is_none_or(|group| self.client.catalog.groups.range(group..).next().is_some())
     }
 
     /// Waits a moment, and reads the catalog again. Fails if lost slots could not be given to a new group.

@@ -68,9 +68,14 @@ pub(super) fn mend_catalog(
             .map_err(|error| Failure::with_help(Exit::Unhealthy, printable(&error.to_string()), REPEAT))?;
         let Difference { lost, changes, obstacle } = outcome.compare(&catalog, &survey);
         losses.groups = if has_ranges { BTreeSet::new() } else { lost };
-        let knows_all =
-            catalog.tell(&mut losses, changes)? && !done.lost.iter().any(|node| catalog.has_node(*node));
-        let untold = || (!knows_all).then(|| "the catalog still lists lost groups or nodes".to_owned());
+        let knows_all = if is_new && !catalog.is_in_charge(survey.catalog()) {
+            // A successor inherits nothing of this, so it is said again.
+            catalog.tell(&mut losses.clone(), Vec::new())?;
+            false
+        } else {
+            catalog.tell(&mut losses, changes)? && !done.lost.iter().any(|node| catalog.has_node(*node))
+        };
+        let untold = || (!knows_all).then(|| "the catalog is not up to date yet".to_owned());
         let Some(what) = obstacle.filter(|_| !is_partial).or_else(untold) else {
             return Ok(catalog);
         };
