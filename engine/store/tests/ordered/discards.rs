@@ -229,6 +229,7 @@ fn fenced_replica_stays_for_its_recovery_although_no_owner_can_be_found() {
     scene.cluster.transport().exchange(vec![(NodeId(1), request)], ms(1_000)).remove(0).unwrap();
     scene.cluster.run_for(ms(10_000));
     assert_eq!((scene.stored_rows(), scene.files_set_aside()), (3, 0));
+    assert!(scene.finding().contains("an old replica of group 1 stays"), "{}", scene.finding());
     scene.recover(&[NodeId(2), NodeId(3)]);
     scene.cluster.run_for(ms(3_000));
     assert_eq!((scene.stored_rows(), scene.finding(), scene.files_set_aside()), (0, String::new(), 1));
