@@ -532,3 +532,11 @@ fn guest_is_merged_into_a_group_with_an_older_neighbour() {
         &["groups established"],
     )]);
 }
+
+#[test]
+fn contested_group_is_the_last_to_elect_after_a_recovery_and_a_power_loss() {
+    reach(&[(
+        "--seed 17995200030439 --profile disk --ticks 3000 --dynamic-groups --backups --recover --long-tasks --comparisons --levels 8",
+        &["groups established"],
+    )]);
+}

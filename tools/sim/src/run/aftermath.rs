@@ -22,6 +22,8 @@ use crate::workload::slots::first_slot;
 use crate::world::start::start_node;
 use crate::world::state::World;
 
+/// How long a group may take to elect a leader once all nodes run.
+const ELECTION_SECONDS_MAX: u64 = 5;
 /// How long a lost node that returns may take to reach a survivor.
 const RETURN_SECONDS_MAX: u32 = 10;
 /// How many of its groups are then asked to serve.
@@ -247,6 +249,19 @@ fn check_refusals(world: &mut World, node: usize) -> CheckResult {
     Ok(())
 }
 
+/// Clients leave a contested group alone, so nothing else has waited for its election. Without a leader, its keys count as lost.
+fn await_contested_leaders(world: &mut World, survived: &Survived) -> CheckResult {
+    let end = world.timeline.now() + ELECTION_SECONDS_MAX * SECOND;
+    for &(group, _) in survived.keys.keys() {
+        let is_electing = |world: &World| is_held(world, group) && world.leader_of(group).is_none();
+        while world.cluster.directory[group].is_contested && is_electing(world) && world.timeline.now() < end
+        {
+            run_for(world, 10 * MILLISECOND)?;
+        }
+    }
+    Ok(())
+}
+
 /// Checks that no key has two owners, and that each has one unless its group was lost or removed, or any was given up. Returns whether a key of
 /// a configured group's family has none.
 pub(super) fn check_owners(
@@ -254,6 +269,7 @@ pub(super) fn check_owners(
     has_losses: bool,
     survived: &Survived,
 ) -> Result<bool, Box<Violation>> {
+    await_contested_leaders(world, survived)?;
     let held = &survived.groups;
     let mut owners = BTreeMap::<GroupId, u16>::new();
     let mut excused = BTreeMap::<GroupId, u16>::new();
