@@ -57,11 +57,8 @@ pub(super) fn mend_catalog(
     // A new catalog knows only the shrunken groups. Nodes that never heard of the old one may have founded it by now.
     let is_new = is_rebuilt || outcome.plan.catalog == CatalogFate::Rebuilt;
     let replicas = done.groups.iter().map(|group| group.old_voters.len() as u8).max();
-    let mut losses = Losses {
-        groups: BTreeSet::new(),
-        nodes: done.lost.iter().copied().collect(),
-        replicas: replicas.filter(|replicas| *replicas > 0 && is_new),
-    };
+    let replicas = replicas.filter(|replicas| *replicas > 0 && is_new);
+    let mut losses = Losses { groups: BTreeSet::new(), nodes: done.lost.iter().copied().collect(), replicas };
     loop {
         // The catalog mentions groups too, so it was read first.
         let survey = Survey::take(cluster, &done.product, &done.lost)
@@ -87,6 +84,8 @@ pub(super) fn mend_catalog(
             ));
         }
         catalog.pause()?;
+        // A catalog that has just been replaced may have taken the request.
+        losses.replicas = losses.replicas.or(replicas.filter(|replicas| *replicas != catalog.replicas()));
     }
 }
 
