@@ -9,7 +9,9 @@ use logdrive::maintenance::{
     RecoverError, RecoverOptions, RecoveryPlan, Transport, TransportError, plan_recovery, recover,
 };
 use logdrive::node::{LEVEL_MAX, LEVEL_WITH_LIMITS};
-use logdrive::wire::maintenance::recovery::{Aside, Detailed, Forgive, SetAside, SurveyDetails};
+use logdrive::wire::maintenance::recovery::{
+    Aside, Detailed, Fence, Forgive, Refound, SetAside, SurveyDetails,
+};
 use logdrive::wire::maintenance::{Question, decode, encode};
 use logdrive_shard::{GroupId, Intent, Moment, NodeId};
 use logdrive_testkit::simulated::groups::{by_id, create, dynamic, move_to, split};
@@ -279,6 +281,28 @@ fn removed_replica_outlasts_plans_until_a_recovery_finds_its_group_alive() {
     assert_eq!(outcome(&run(&mut cluster, &options(&[]))), (vec![], vec![]));
     cluster.run_for(ms(1_000));
     assert_eq!(cluster.hosts(10), [4, 5]);
+}
+
+#[test]
+fn fenced_replica_outlasts_restarts_until_its_group_has_a_new_history() {
+    let mut cluster = left_behind(&[&[4, 5]]);
+    plan_recovery(&mut cluster.transport(), &options(&[4, 5])).unwrap();
+    cluster.start(4);
+    cluster.run_for(ms(5_000));
+    for (last_step, hosts) in [(Fence::KIND, &[3, 4][..]), (Refound::KIND, &[4])] {
+        let interrupted = |kind, reply| if kind == last_step { Err(Error::QueryFailed) } else { Ok(reply) };
+        let (mut transport, options) = (Altered(cluster.transport(), interrupted), options(&[5]));
+        let plan = plan_recovery(&mut transport, &options).unwrap();
+        recover(&mut transport, &options, &plan).unwrap_err();
+        drop(transport);
+        cluster.run_for(ms(1_000));
+        cluster.power_cycle_node(3);
+        cluster.run_for(ms(30_000));
+        assert_eq!(cluster.hosts(10), hosts);
+        let finding = cluster.core(3).health().kept_states.concat();
+        assert_eq!(finding.contains("a recovery has stopped it"), hosts.contains(&3), "{finding}");
+    }
+    assert_eq!(cluster.count(10, 9), Ok(1));
 }
 
 #[test]

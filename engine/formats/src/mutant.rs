@@ -226,6 +226,8 @@ pub const JUMP_DROPS_HOLDS: Mutant = Mutant("jump_drops_holds");
 pub const MERGE_IGNORES_HOLDS: Mutant = Mutant("merge_ignores_holds");
 /// A group that was merged in place is removed once the other's index has passed the merge, even by a recovery's leap.
 pub const BYPASSED_RANGE_REMOVED: Mutant = Mutant("bypassed_range_removed");
+/// A removed replica that a recovery has fenced retires after a restart, once a successor is heard.
+pub const FENCED_REPLICA_RETIRES: Mutant = Mutant("fenced_replica_retires");
 /// A group that merges in place discards the entries after its freeze, although it will have no snapshot to send.
 pub const FROZEN_LOG_CUT: Mutant = Mutant("frozen_log_cut");
 /// Recovery revives a group that a survivor has absorbed (tikv#12627).

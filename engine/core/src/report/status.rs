@@ -338,7 +338,7 @@ pub(super) fn health_without_groups(parts: &Parts, rafts: &[Group], snapshots: &
         comparisons_incomplete: parts.comparisons.incomplete,
         store_damaged,
         store_damaged_groups: groups.iter().map(|group| group.0).collect(),
-        kept_states: kept_states(parts),
+        kept_states: kept_states(parts, rafts),
         held_back: counters.held_back,
         appends_refused: counters.appends_refused,
         reads_given_up: counters.reads_given_up,

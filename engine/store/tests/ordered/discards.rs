@@ -147,6 +147,13 @@ impl Scene {
         self.cluster.node(1).snapshots.list().iter().filter(|(name, _)| name.ends_with(".evidence")).count()
     }
 
+    /// Begins a recovery of group 1 that reaches only node 1.
+    fn fence(&mut self) {
+        let floors = vec![Position { group: 1, term: 1_000, index: 1 << 40 }];
+        let request = Fence { floors, create: Vec::new() }.for_core(CoreId(0));
+        self.cluster.transport().exchange(vec![(NodeId(1), request)], ms(1_000)).remove(0).unwrap();
+    }
+
     fn recover(&mut self, lost: &[NodeId]) -> RecoveryPlan {
         let options = RecoverOptions::new(lost);
         let plan = plan_recovery(&mut self.cluster.transport(), &options).unwrap();
@@ -224,9 +231,7 @@ fn removed_neighbour_proves_nothing_about_the_keys_above_it() {
 fn fenced_replica_stays_for_its_recovery_although_no_owner_can_be_found() {
     let mut scene = Scene::after_forgotten_neighbour();
     scene.cluster.run_until(ms(10_000), |cluster| cluster.leading(1).is_some());
-    let floors = vec![Position { group: 1, term: 1_000, index: 1 << 40 }];
-    let request = Fence { floors, create: Vec::new() }.for_core(CoreId(0));
-    scene.cluster.transport().exchange(vec![(NodeId(1), request)], ms(1_000)).remove(0).unwrap();
+    scene.fence();
     scene.cluster.run_for(ms(10_000));
     assert_eq!((scene.stored_rows(), scene.files_set_aside()), (3, 0));
     assert!(scene.finding().contains("an old replica of group 1 stays"), "{}", scene.finding());
@@ -344,11 +349,18 @@ fn narrower_snapshot_sets_a_last_copy_aside() {
 
 #[test]
 fn next_replica_sets_a_last_copy_aside() {
-    let mut scene = Scene::after_missed_splits(&[3, 4, 5]);
-    scene.cluster.run_for(ms(3_000));
-    scene.cluster.insist_on(1, move_to(&[1, 4, 5]));
-    scene.cluster.converge(1);
-    assert_eq!((scene.stored_rows(), scene.files_set_aside()), (1, 1));
+    let plan = |scene: &mut Scene| {
+        let options = RecoverOptions::new(&[NodeId(2), NodeId(3)]);
+        plan_recovery(&mut scene.cluster.transport(), &options).unwrap();
+    };
+    for before in [|_: &mut Scene| {}, plan, Scene::fence] {
+        let mut scene = Scene::after_missed_splits(&[3, 4, 5]);
+        scene.cluster.run_for(ms(3_000));
+        before(&mut scene);
+        scene.cluster.insist_on(1, move_to(&[1, 4, 5]));
+        scene.cluster.converge(1);
+        assert_eq!((scene.stored_rows(), scene.files_set_aside()), (1, 1));
+    }
 }
 
 #[test]

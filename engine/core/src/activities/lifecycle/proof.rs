@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment};
+use logdrive_shard::{Group, GroupId, Intent, LogIndex, Membership, Moment};
 
 use super::handler::LifecycleHandler;
 use crate::activities::compare::quarantine::begin_refill;
@@ -169,6 +169,11 @@ impl LifecycleHandler<'_> {
         if self.rafts[slot as usize].is_fenced() {
             return Some(Proof::Ordered);
         }
+        self.prove_or_save(slot, later)
+    }
+
+    /// The same where no recovery has looked at what goes.
+    pub(super) fn prove_or_save(&mut self, slot: u32, later: (LogIndex, &Membership)) -> Option<Proof> {
         if let Some(proof) = self.prove(slot, later) {
             return Some(proof);
         }
@@ -350,7 +355,7 @@ pub(crate) fn is_remnant(parts: &Parts, slot: u32) -> bool {
 }
 
 /// Describes the first few states that have long lacked a proof, or waited for an heir.
-pub(crate) fn kept_states(parts: &Parts) -> Vec<String> {
+pub(crate) fn kept_states(parts: &Parts, rafts: &[Group]) -> Vec<String> {
     let known = &parts.retirements;
     let open = known.searches.iter().filter(|(_, search)| search.proof.is_none());
     let waits = open.map(|(slot, search)| (slot, search.waits_since()));
@@ -359,9 +364,11 @@ pub(crate) fn kept_states(parts: &Parts) -> Vec<String> {
     let describe = |(slot, _): (&u32, _)| {
         let group = parts.groups.id(*slot);
         let owner = known.searches.get(slot).map_or(group, |search| search.expected);
-        format!(
-            "an old replica of group {group} stays, because no node in reach has the data of group {owner}"
-        )
+        let why = match rafts[*slot as usize].is_fenced() && !known.searches.contains_key(slot) {
+            true => "a recovery has stopped it, and has not finished".to_owned(),
+            false => format!("no node in reach has the data of group {owner}"),
+        };
+        format!("an old replica of group {group} stays, because {why}")
     };
     overdue.map(describe).chain(long_heir_waits(parts)).take(LISTED_MAX).collect()
 }

@@ -76,8 +76,14 @@ impl LifecycleHandler<'_> {
             self.parts.dynamic.registry.note_revival(self.parts.groups.id(slot));
         }
         if is_invited && (is_retired || is_remnant(self.parts, slot)) {
-            if self.prove_or_set_aside(slot, (committed.0, &committed.1)).is_some() {
+            let proof = match self.is_fenced_above(slot, committed.0) {
+                true => self.prove_or_save(slot, (committed.0, &committed.1)),
+                false => self.prove_or_set_aside(slot, (committed.0, &committed.1)),
+            };
+            if proof.is_some() {
                 self.stop_keeping(slot);
+            } else if let Some(search) = self.parts.retirements.searches.get_mut(&slot) {
+                search.is_invited = true;
             }
         } else if is_invited && !number.is_some() {
             self.create_replica(slot, wanted);

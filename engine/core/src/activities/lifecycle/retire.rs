@@ -12,7 +12,8 @@
 //!
 //! If the nodes that a group has moved to are lost, a removed replica is all that a recovery can continue from. So it stays while none of
 //! its successors is heard. One that is heard may have passed the group on, so it also stays for a while once a recovery has counted on it.
-//! Both end when a recovery finds the group alive, or a member invites the next replica.
+//! Once a recovery has fenced it, it stays until it hears of the new history, also across restarts.
+//! All of this ends when a recovery finds the group alive, or a member invites the next replica.
 //! Keys that have left the group need a proof of their own (`proof.rs`).
 //!
 //! # Members without numbers
@@ -91,9 +92,12 @@ impl LifecycleHandler<'_> {
     /// Why a removed replica may go now.
     fn prove_retirement(&mut self, slot: u32) -> Option<Proof> {
         if self.may_be_last_copy(slot) {
-            self.parts.retirements.searches.remove(&slot);
+            if self.parts.retirements.searches.get(&slot).is_some_and(|search| !search.is_invited) {
+                self.parts.retirements.searches.remove(&slot);
+            }
             // One that waits only for a recovery's plan to lapse is no finding.
-            if self.parts.retirements.need(slot).is_none() {
+            let has_lapsed = |need| matches!(need, Need::Until(end) if end <= self.parts.now);
+            if self.parts.retirements.need(slot).is_none_or(has_lapsed) {
                 self.parts.retirements.kept.entry(slot).or_insert(self.parts.now);
             }
             return None;
@@ -150,8 +154,16 @@ impl LifecycleHandler<'_> {
             _ if raft.is_being_refounded() => true,
             Some(Need::Ended) => false,
             Some(Need::Until(end)) if self.parts.now < end => true,
+            _ if self.removal(slot).is_some_and(|(index, _)| self.is_fenced_above(slot, index)) => true,
             _ => !heard.any(|link| successors.is_voter(link.node()) || link.leads(slot)),
         }
+    }
+
+    /// Whether a recovery has fenced the replica, and `index` is not from the history that begins at its floor.
+    pub(super) fn is_fenced_above(&self, slot: u32, index: LogIndex) -> bool {
+        let raft = &self.rafts[slot as usize];
+        let floor = raft.lost().log.filter(|_| raft.is_fenced() && !mutant::FENCED_REPLICA_RETIRES.on());
+        floor.is_some_and(|floor| index < floor.index)
     }
 
     /// The intents that may say how the group has ended.

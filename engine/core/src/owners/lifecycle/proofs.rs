@@ -46,6 +46,8 @@ pub(crate) struct OwnerSearch {
     has_met_newer: bool,
     /// It has met a removed group or a gap, so some keys may never have an owner again.
     pub(crate) is_dead_end: bool,
+    /// The node's next replica waits for it.
+    pub(crate) is_invited: bool,
     pub(crate) proof: Option<Proof>,
     /// The other groups that have vouched. A copy strikes each off once its own node has caught up.
     pub(crate) heirs: Vec<Heir>,
@@ -98,6 +100,7 @@ impl OwnerSearch {
             passed: None,
             has_met_newer: false,
             is_dead_end: false,
+            is_invited: false,
             proof: None,
             heirs: Vec::new(),
             since: now,
