@@ -534,6 +534,14 @@ fn guest_is_merged_into_a_group_with_an_older_neighbour() {
 }
 
 #[test]
+fn recovered_catalog_has_missed_a_merge_and_a_split_at_the_same_key() {
+    reach(&[(
+        "--seed 17995200040523 --profile swarm --ticks 3000 --dynamic-groups --merges --recover --links-on-demand --long-tasks --catalog --forgetting --levels 8",
+        &["groups established"],
+    )]);
+}
+
+#[test]
 fn contested_group_is_the_last_to_elect_after_a_recovery_and_a_power_loss() {
     reach(&[(
         "--seed 17995200030439 --profile disk --ticks 3000 --dynamic-groups --backups --recover --long-tasks --comparisons --levels 8",

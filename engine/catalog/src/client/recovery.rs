@@ -221,14 +221,15 @@ impl Mender<'_> {
     }
 
     /// The lost groups to which no range leads: those without keys, and those whose keys a survivor has, because it never made their
-    /// split. No survivor may have heard of them, so only the catalog tells. The `configured` ones are never given up, and one that stays
-    /// down would not answer.
+    /// split, or the catalog has missed their merge. No survivor may have heard of them, so only the catalog tells. The `configured` ones
+    /// are never given up, and one that stays down would not answer.
     async fn unlinked_losses(
         &self,
         configured: u64,
         survivors: &BTreeMap<Key, GroupId>,
     ) -> Result<BTreeSet<u64>, MendError> {
-        let living = BTreeSet::from_iter(self.living().map(|group| group.0));
+        // A merged group that stays for a feed counts as healthy, but is no survivor.
+        let living = BTreeSet::from_iter(survivors.values().map(|group| group.0));
         let (mut groups, mut position) = (BTreeSet::new(), Position::default());
         loop {
             let request = Request::read(ReadPolicy::Linearizable, Query::Changes(position).encode());
@@ -255,16 +256,30 @@ impl Mender<'_> {
         }
     }
 
-    /// Whether a survivor has the first key of a group that has no replica, and has not been merged.
+    /// Whether a survivor has the first key of a group that is gone, and no report will say so.
     async fn is_undone(
         &self,
         group: GroupId,
         start: &Key,
         survivors: &BTreeMap<Key, GroupId>,
     ) -> Result<bool, MendError> {
-        let Some((_, &lower)) = survivors.range::<Key, _>(..=start).next_back() else { return Ok(false) };
-        Ok(self.range_of(lower).await?.is_some_and(|range| range.contains(start))
-            && self.answer(group).await?.is_none())
+        let Some((first, &lower)) = survivors.range::<Key, _>(..=start).next_back() else { return Ok(false) };
+        if !self.range_of(lower).await?.is_some_and(|range| range.contains(start)) {
+            return Ok(false);
+        }
+        Ok(match self.answer(group).await? {
+            None => true,
+            Some((served, _)) if served == group => false,
+            // The catalog drops a merged group only if a range that begins lower gains its first key.
+            Some(_) if first == start => true,
+            Some(_) => {
+                let lists = async |GroupId(id), from: &Key| {
+                    let listed = self.list(from).await?;
+                    Ok::<_, MendError>(listed.first().is_some_and(|it| it.0 == id && it.1.contains(start)))
+                };
+                lists(lower, first).await? && lists(group, start).await?
+            }
+        })
     }
 
     /// The ranges in the plan, by their first keys.
