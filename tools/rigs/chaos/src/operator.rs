@@ -33,7 +33,8 @@ impl Operator {
 
     /// Gives one command, and watches it for as long as `wait` says. Returns its line if it has succeeded.
     pub(crate) fn perform(&mut self, operation: Operation, wait: &str) -> Result<String> {
-        let (mut groups, options) = (self.admin.groups()?, self.admin.options);
+        let options = self.admin.options;
+        let mut groups = if operation == Operation::Backup { Vec::new() } else { self.admin.groups()? };
         let operation = match operation {
             Operation::Split if groups.len() as u64 >= options.groups * GROWTH_MAX => Operation::Merge,
             Operation::Merge if !groups.iter().any(|group| can_merge(options, group)) => {
@@ -56,6 +57,9 @@ impl Operator {
     }
 
     fn choose(&mut self, operation: Operation, mut groups: Vec<Group>, wait: &str) -> Result<String> {
+        if operation == Operation::Backup {
+            return Ok(format!("backup {BACKUPS} {wait}"));
+        }
         let options = self.admin.options;
         let cuts = operator_cuts(options);
         let cuts_in =
@@ -113,8 +117,7 @@ impl Operator {
                 format!("group snapshot {id} --node {}", rng.choice(group.voters).unwrap_or(1))
             }
             Operation::Rebalance => format!("rebalance --replicas {} {wait}", options.replicas),
-            Operation::Backup => format!("backup {BACKUPS} {wait}"),
-            Operation::Restart | Operation::Settings => bail!("`{}` is no admin command", name(operation)),
+            _ => bail!("`{}` is no admin command", name(operation)),
         })
     }
 }
