@@ -386,6 +386,9 @@ pub struct NodeSlots {
     pub heard_of: BTreeMap<u64, Option<u16>>,
     /// The catalog's group that this node uses. It ignores older ones.
     pub catalog: Option<u64>,
+    /// The replicas of groups that were merged into another. They stay while a feed holds their logs.
+    #[serde(default)]
+    pub merged: BTreeSet<u64>,
 }
 
 /// The argument of `RANGE MEND`: what a recovery has done.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logdrive::api::{Completions, ReadPolicy};
+use logdrive::api::{Completions, Error, ReadPolicy};
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
 use logdrive::runtime::CoreClient;
 use logdrive_catalog::{CATALOG_GROUPS, CatalogService};
@@ -24,8 +24,9 @@ pub(super) async fn list(client: &CoreClient, catalog: Option<&CatalogService>) 
             port.answers(&mut answers).await;
             for (answer, reply) in answers.iter() {
                 awaited -= 1;
-                if answer.result.is_err() {
+                if let Err(error) = &answer.result {
                     slots.applied.insert(answer.token, 0);
+                    slots.merged.extend(matches!(error, Error::Moved { .. }).then_some(answer.token));
                 } else if let Some(own) = Ownership::decode(reply) {
                     let next = own.next().map_or(0, |next| next.0);
                     slots.split.insert(answer.token, (own.slots().start, own.slots().end, next));

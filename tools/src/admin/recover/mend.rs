@@ -102,7 +102,9 @@ impl Outcome<'_> {
         let mut living = survey.replicated.clone();
         living.extend(self.recovered.healthy.iter().map(|group| group.0));
         living.extend(self.done.groups.iter().map(|group| group.group));
-        living.retain(|group| !self.stays_down(*group));
+        let is_replaced =
+            |group| catalog.record(group).is_some_and(|it| survey.is_replaced(group, it.slots.start));
+        living.retain(|group| !self.stays_down(*group) && !is_replaced(*group));
         let map = survey.map(&living.iter().map(|group| (*group, None)).collect());
         let mut lost = survey.mentioned();
         lost.extend(catalog.groups());

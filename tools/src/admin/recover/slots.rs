@@ -100,6 +100,17 @@ impl Survey {
         }
     }
 
+    /// Whether a group that began at `first` was merged, and another has been split off there. If the catalog has missed both, no report
+    /// tells it: it drops a merged group only when a lower one gains that slot.
+    pub(super) fn is_replaced(&self, group: u64, first: u16) -> bool {
+        let is_merged = |group: &u64| self.nodes.values().any(|node| node.merged.contains(group));
+        let mut held = self.nodes.values().flat_map(|node| &node.split);
+        // A recovery can undo a merge. The group's other replicas stay merged until they are replaced.
+        is_merged(&group)
+            && held.clone().all(|(other, _)| *other != group)
+            && held.any(|(other, slots)| slots.0 == first && !is_merged(other))
+    }
+
     /// The dynamic groups that a survivor routes to, or passes keys on to.
     pub(super) fn mentioned(&self) -> BTreeSet<u64> {
         let heard = self.nodes.values().flat_map(|node| node.heard_of.keys());
@@ -202,6 +213,22 @@ mod tests {
         assert_eq!(survey.cut(2, 3, 0), None);
         assert_eq!(survey.cut_at(2, &[0, 0], &[40, 0]), Split::cut(8192, 10_240).map(Split::encode));
         assert_eq!(survey.cut_at(9, &[1, 0], &[2, 0]), Split::cut(256, 512).map(Split::encode));
+    }
+
+    #[test]
+    fn only_a_merged_group_is_replaced_by_another_at_its_slot() {
+        let is_replaced = |merged: &[u64], second: &[(u64, (u16, u16, u64))]| {
+            let mut first = node(&[(1, (0, 100, 9))]);
+            first.applied.extend([(6, 0), (9, 0)]);
+            first.merged.extend(merged);
+            Survey::new([(1, first), (2, node(second))].into()).is_replaced(6, 100)
+        };
+        let (revived, child) = ((6, (100, 8192, 0)), (9, (100, 8192, 0)));
+        assert!(is_replaced(&[6], &[child]));
+        assert!(!is_replaced(&[], &[child]), "it may only be unreadable");
+        assert!(!is_replaced(&[6], &[]), "the child is empty");
+        assert!(!is_replaced(&[6, 9], &[child]), "the child was merged too");
+        assert!(!is_replaced(&[6], &[revived, child]));
     }
 
     #[test]
