@@ -102,8 +102,11 @@ impl Outcome<'_> {
         let mut living = survey.replicated.clone();
         living.extend(self.recovered.healthy.iter().map(|group| group.0));
         living.extend(self.done.groups.iter().map(|group| group.group));
-        let is_replaced =
-            |group| catalog.record(group).is_some_and(|it| survey.is_replaced(group, it.slots.start));
+        // The recovery could not compare a hindered group with the others, so it may be the older one at its slot.
+        let is_replaced = |group| {
+            self.done.hindered.is_empty()
+                && catalog.record(group).is_some_and(|it| survey.is_replaced(group, it.slots.start))
+        };
         living.retain(|group| !self.stays_down(*group) && !is_replaced(*group));
         let map = survey.map(&living.iter().map(|group| (*group, None)).collect());
         let mut lost = survey.mentioned();
