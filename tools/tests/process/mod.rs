@@ -25,6 +25,7 @@ mod feeds;
 mod files;
 mod full_disks;
 mod grown;
+mod held_merges;
 mod identity;
 mod import;
 mod last_copies;

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use logdrive::maintenance::RecoveryPlan;
-use logdrive_catalog::{CATALOG_GROUPS, Change};
+use logdrive_catalog::{CATALOG_GROUPS, Change, GroupRecord};
 use logdrive_server::base::failure::{Exit, Failure};
 use logdrive_server::base::output::printable;
 use logdrive_server::base::product::Keyspace;
 use logdrive_shard::GroupId;
 
-use super::plan::{CatalogFate, Plan};
+use super::plan::{CatalogFate, Plan, stays_merged};
 use super::slots::{Gap, Survey};
 use crate::admin::args::CommonArgs;
 use crate::admin::cluster::{ClusterClient, Deadline};
@@ -102,13 +102,19 @@ impl Outcome<'_> {
         let mut living = survey.replicated.clone();
         living.extend(self.recovered.healthy.iter().map(|group| group.0));
         living.extend(self.done.groups.iter().map(|group| group.group));
-        // The recovery could not compare a hindered group with the others, so it may be the older one at its slot.
-        let is_replaced = |group| {
-            self.done.hindered.is_empty()
-                && catalog.record(group).is_some_and(|it| survey.is_replaced(group, it.slots.start))
+        living.retain(|group| !self.stays_down(*group));
+        let is_merged = |group| stays_merged(self.recovered, survey, group);
+        let owners = living.iter().filter(|group| !is_merged(**group));
+        let map = survey.map(&owners.map(|group| (*group, None)).collect());
+        // Giving a group up is for good, while a later recovery may need its data. So a merged one is kept if that is possible.
+        let is_replaced = |record: &GroupRecord| {
+            survey.is_replaced(record.slots.start, &map, |owner, slots| catalog.has_slots(owner, slots))
         };
-        living.retain(|group| !self.stays_down(*group) && !is_replaced(*group));
-        let map = survey.map(&living.iter().map(|group| (*group, None)).collect());
+        // If a gap names it, the group below has gone back to before the merge.
+        let is_in_the_way = |group: u64| {
+            map.gaps.iter().any(|gap| gap.group == group) || catalog.record(group).is_some_and(is_replaced)
+        };
+        living.retain(|group| !(is_merged(*group) && is_in_the_way(*group)));
         let mut lost = survey.mentioned();
         lost.extend(catalog.groups());
         lost.retain(|group| !living.contains(group) && !survey.is_configured(*group));

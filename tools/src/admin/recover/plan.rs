@@ -15,7 +15,7 @@ use logdrive_shard::{GroupId, NodeId};
 use serde::Serialize;
 
 use super::keys::KeyMap;
-use super::slots::Survey;
+use super::slots::{Gap, SlotMap, Survey};
 use crate::admin::cluster::{ClusterClient, words};
 
 /// The most rows of a table. The JSON has all.
@@ -129,6 +129,29 @@ fn living(plan: &RecoveryPlan, survey: &Survey) -> BTreeMap<u64, Option<u32>> {
         .collect()
 }
 
+/// Whether a group stays only for a feed. While any is hindered, the recovery cannot tell which has the latest data of its slots.
+pub(super) fn stays_merged(plan: &RecoveryPlan, survey: &Survey, group: u64) -> bool {
+    plan.hindered.is_empty()
+        && survey.is_merged(group)
+        && plan.groups.iter().all(|planned| planned.group.0 != group)
+}
+
+fn slot_map(plan: &RecoveryPlan, survey: &Survey, living: &BTreeMap<u64, Option<u32>>) -> SlotMap {
+    let mut owners = living.clone();
+    owners.retain(|group, _| !stays_merged(plan, survey, *group));
+    // These slots are not lost: the survivor below them has the merge in its log, and has yet to apply it.
+    let lags = |it: &GroupRecovery| survey.applied(it.node.0, it.group.0) < it.last.0;
+    let is_pending = |gap: &Gap| {
+        living.contains_key(&gap.group)
+            && plan.groups.iter().any(|planned| planned.group.0 == gap.below && lags(planned))
+            && plan.without_survivor.binary_search(&GroupId(gap.group)).is_err()
+    };
+    for gap in survey.map(&owners).gaps.into_iter().filter(is_pending) {
+        owners.entry(gap.group).or_default();
+    }
+    survey.map(&owners)
+}
+
 fn starts_empty(plan: &RecoveryPlan, planned: &GroupRecovery) -> bool {
     plan.without_survivor.binary_search(&planned.group).is_ok()
 }
@@ -136,7 +159,7 @@ fn starts_empty(plan: &RecoveryPlan, planned: &GroupRecovery) -> bool {
 impl Plan {
     pub(super) fn new(lost: &[u32], plan: &RecoveryPlan, survey: &Survey) -> Plan {
         let living = living(plan, survey);
-        let map = survey.map(&living);
+        let map = slot_map(plan, survey, &living);
         let nodes = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
         let is_data = |group: &u64| !CATALOG_GROUPS.contains(group);
         let ids = |groups: &[GroupId]| groups.iter().map(|group| group.0).filter(is_data).collect::<Vec<_>>();

@@ -100,15 +100,25 @@ impl Survey {
         }
     }
 
-    /// Whether a group that began at `first` was merged, and another has been split off there. If the catalog has missed both, no report
-    /// tells it: it drops a merged group only when a lower one gains that slot.
-    pub(super) fn is_replaced(&self, group: u64, first: u16) -> bool {
-        let is_merged = |group: &u64| self.nodes.values().any(|node| node.merged.contains(group));
-        let mut held = self.nodes.values().flat_map(|node| &node.split);
-        // A recovery can undo a merge. The group's other replicas stay merged until they are replaced.
-        is_merged(&group)
-            && held.clone().all(|(other, _)| *other != group)
-            && held.any(|(other, slots)| slots.0 == first && !is_merged(other))
+    /// Whether a group stays only for a feed, and has no slots. One replica that says so is not enough: if a recovery undoes a merge,
+    /// the other replicas stay merged until they are replaced.
+    pub(super) fn is_merged(&self, group: u64) -> bool {
+        let mut hosts = self.nodes.values().filter(|node| node.applied.contains_key(&group)).peekable();
+        hosts.peek().is_some() && hosts.all(|node| node.merged.contains(&group))
+    }
+
+    /// Whether no report will take the record of a merged group, which began at `first`, out of the catalog. The catalog drops one only
+    /// when a group that begins lower gains that slot. `is_listed` says whether it has a group with these slots.
+    pub(super) fn is_replaced(
+        &self,
+        first: u16,
+        map: &SlotMap,
+        is_listed: impl Fn(u64, &Range<u16>) -> bool,
+    ) -> bool {
+        let owner = map.owners.iter().find(|(_, slots)| slots.contains(&first));
+        owner.is_some_and(|(&owner, slots)| {
+            self.end(owner, None).is_some() && (slots.start == first || is_listed(owner, slots))
+        })
     }
 
     /// The dynamic groups that a survivor routes to, or passes keys on to.
@@ -216,19 +226,29 @@ mod tests {
     }
 
     #[test]
-    fn only_a_merged_group_is_replaced_by_another_at_its_slot() {
-        let is_replaced = |merged: &[u64], second: &[(u64, (u16, u16, u64))]| {
-            let mut first = node(&[(1, (0, 100, 9))]);
-            first.applied.extend([(6, 0), (9, 0)]);
-            first.merged.extend(merged);
-            Survey::new([(1, first), (2, node(second))].into()).is_replaced(6, 100)
+    fn group_is_merged_only_if_all_its_replicas_say_so() {
+        let (mut merged, mut unreadable) = (node(&[]), node(&[]));
+        [&mut merged, &mut unreadable].into_iter().for_each(|node| _ = node.applied.insert(6, 0));
+        merged.merged.insert(6);
+        let is_merged = |other| Survey::new([(1, merged.clone()), (2, other)].into()).is_merged(6);
+        assert!(is_merged(merged.clone()) && is_merged(node(&[])));
+        assert!(!is_merged(unreadable) && !is_merged(node(&[(6, (100, 8192, 0))])));
+        assert!(!Survey::new([(1, merged)].into()).is_merged(7), "it has no replica");
+    }
+
+    #[test]
+    fn merged_group_is_replaced_only_if_no_report_will_drop_it() {
+        let is_replaced = |split: &[(u64, (u16, u16, u64))], living: &[u64], is_listed: bool| {
+            let survey = Survey::new([(1, node(split))].into());
+            let map = survey.map(&living.iter().map(|group| (*group, None)).collect());
+            survey.is_replaced(100, &map, |_, _| is_listed)
         };
-        let (revived, child) = ((6, (100, 8192, 0)), (9, (100, 8192, 0)));
-        assert!(is_replaced(&[6], &[child]));
-        assert!(!is_replaced(&[], &[child]), "it may only be unreadable");
-        assert!(!is_replaced(&[6], &[]), "the child is empty");
-        assert!(!is_replaced(&[6, 9], &[child]), "the child was merged too");
-        assert!(!is_replaced(&[6], &[revived, child]));
+        let (parent, child) = ((1, (0, 100, 9)), (9, (100, 8192, 0)));
+        assert!(is_replaced(&[parent, child], &[1, 9], false));
+        assert!(!is_replaced(&[parent], &[1, 9], true), "the child has no state");
+        assert!(!is_replaced(&[parent], &[1], true), "the child is lost");
+        assert!(!is_replaced(&[], &[1], false), "the parent's next report drops it");
+        assert!(is_replaced(&[], &[1], true), "the catalog has missed that the parent was split");
     }
 
     #[test]
